@@ -15,7 +15,7 @@ closed, preferably an idle one. B can continue to displace A until both have abo
 | bytes of watches | a quarter of the memory that the process itself does not need |
 | bytes of large values in transfer | half of `--buffered-body-bytes-max` |
 | exports | `--exports-max` |
-| requests and batches that a node relays to the leader | in `api/relay/relay.py` |
+| requests and batches that a node relays to the leader | in `api/pipeline/relay/relay.py` |
 | token secrets that are queued for hashing | in `access/hasher.py` |
 """
 

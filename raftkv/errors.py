@@ -1,7 +1,7 @@
 """The errors that a node's layers share, and whether the write may have happened.
 
 Errors that concern only one protocol derive from `RaftkvError` too, but live with it, as in
-`wire/problems.py`.
+`api/wire/problems.py`.
 
 Normal results of a command, such as a false condition or a missing key, are values in `model.py`. An error
 here means that something was rejected or interrupted, or that the process must stop. Its `outcome` tells the
@@ -18,7 +18,7 @@ Callers mostly catch a family:
     Fatal            the node must stop
 
 The client has errors of its own (`client/responses.py`), and tells these apart by their `code`.
-`wire/problems.py` has the only table from these types to HTTP statuses.
+`api/wire/problems.py` has the only table from these types to HTTP statuses.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import re
 from typing import ClassVar, Literal, Self
 
 Outcome = Literal["not_applied", "unknown"]
-# A cause tells apart errors that were released with the same code. `wire/problems.py` describes each.
+# A cause tells apart errors that were released with the same code. `api/wire/problems.py` describes each.
 Cause = Literal[
     "blocked_by_key",
     "idempotency_full",

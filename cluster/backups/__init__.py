@@ -1,4 +1,4 @@
-"""The work behind `raftkv backup`. Stores are in `raftkv/backup/`, and restores in `raftkv/backup_restore/`.
+"""The work behind `raftkv backup`. Stores are in `raftkv/backup/`, and restores in `raftkv/restore/`.
 
 drill.py            restores into scratch nodes, and compares them with the backup
 latest.py           verifies the latest state in a store, or turns it into a snapshot

@@ -24,20 +24,20 @@ from cluster.backups.comparison import from_client_item, items_of, same_content
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store
 from cluster.local.layout import Layout
-from raftkv.backup.restore.recovery import Recovered, Target
-from raftkv.backup.restore.replay import apply_entry
-from raftkv.backup_restore.restore import NewCluster, restore_from
-from raftkv.backup_restore.source_check import LossPolicy
-from raftkv.backup_restore.values import Destination, has_values
+from raftkv.backup.reading.recovery import Recovered, Target
+from raftkv.backup.reading.replay import apply_entry
 from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
-from raftkv.encryption import DiskKeys
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.opening import read_all
 from raftkv.kv.machine import Machine
 from raftkv.model import Item
 from raftkv.node.restore import Restored
-from raftkv.snapshot.store import manifest_like
+from raftkv.restore.restore import NewCluster, restore_from
+from raftkv.restore.source_check import LossPolicy
+from raftkv.restore.values import Destination, has_values
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.opening import read_all
+from raftkv.storage.snapshot.store import manifest_like
 from raftkv.system.phrases import Phrase, phrase
 
 READY_SECONDS_MAX = 120.0

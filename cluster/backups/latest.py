@@ -16,19 +16,19 @@ from typing import Final, Self
 
 from cluster.backups.verification import Coverage, Verified
 from raftkv.backup.layout.snapshots import read_object_table
-from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import Target
-from raftkv.backup.restore.timeline import Timeline
-from raftkv.backup_repair.check import Check
-from raftkv.encryption import Altered, Cipher, encrypted_bytes, pieces_in
+from raftkv.backup.reading.moments import text_of
+from raftkv.backup.reading.recovery import Target
+from raftkv.backup.reading.timeline import Timeline
+from raftkv.backup.repair.check import Check
+from raftkv.backup.tiered.copying import PARTS_PER_THREAD, THREADS
+from raftkv.backup.tiered.objects import PART_BYTES
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.node.drill import MEMORY_SHARE
 from raftkv.service.resources import memory_available, memory_limit, memory_resident
-from raftkv.snapshot.codec import Manifest
-from raftkv.tiered.copying import PARTS_PER_THREAD, THREADS
-from raftkv.tiered.objects import PART_BYTES
+from raftkv.storage.encryption import Altered, Cipher, encrypted_bytes, pieces_in
+from raftkv.storage.snapshot.codec import Manifest
 
 # A replay leaves as much memory free as a drill, but at most this. A machine that is dedicated to backups
 # would otherwise need twice the memory of a node.

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from raftkv.client import ClientError, NotFound, SyncClient
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable, without_credentials
-from raftkv.snapshot.codec import Manifest, decode_manifest
+from raftkv.storage.snapshot.codec import Manifest, decode_manifest
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
-from raftkv.journal.disk import sync_data
 from raftkv.service.resources import memory_limit
+from raftkv.storage.journal.disk import sync_data
 from raftkv.system.phrases import byte_size, phrase
 
 SYNCS = 200  # The p99 is then the second slowest, so a single outlier causes no warning.

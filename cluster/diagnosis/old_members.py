@@ -21,15 +21,15 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from raftkv.backup_restore.later_writes import Position
 from raftkv.client import Client, ClientError
 from raftkv.client.transport.requests import requests_of
 from raftkv.model import Member
 from raftkv.net.addresses import Address, parse_address, port_of
 from raftkv.node.copies import Original
+from raftkv.node.peers import handshake
 from raftkv.node.salvage import LogEnd
-from raftkv.peers import handshake
 from raftkv.raft.core.quorum import majority
+from raftkv.restore.later_writes import Position
 
 ASK_SECONDS = 6.0  # This outlasts a slow name server, and the election after the operator stopped a leader.
 RETRY_SECONDS = 0.5

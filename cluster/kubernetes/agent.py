@@ -27,21 +27,21 @@ from cluster.diagnosis.old_members import ask_old_members
 from cluster.kubernetes.plan import Backup, RecoveryError, RecoveryPlan, Rejected, Stores, Verdict, Volume
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Call
-from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.timeline import Timeline, has_client_writes
-from raftkv.backup_restore.later_writes import location_of, log_end_of, mirror_name
-from raftkv.backup_restore.restore import open_store
+from raftkv.backup.reading.moments import text_of
+from raftkv.backup.reading.timeline import Timeline, has_client_writes
 from raftkv.client import ClientError, SyncClient, tls_context
 from raftkv.client.environment import token_of
 from raftkv.config.secrets import read_backup_keys
 from raftkv.config.settings import SETTING_BY_NAME
-from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError, JournalLocked, RaftkvError, ReleaseTooOld, SnapshotTooNew
 from raftkv.model import Member, Membership
 from raftkv.node.copies import Original, load_original
 from raftkv.node.in_place import old_data_in
+from raftkv.node.peers import identity
 from raftkv.node.salvage import read_salvaged
-from raftkv.peers import identity
+from raftkv.restore.later_writes import location_of, log_end_of, mirror_name
+from raftkv.restore.restore import open_store
+from raftkv.storage.encryption import DiskKeys
 
 
 def main() -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 import uvloop
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.http.listeners import raise_open_files_limit
+from raftkv.api.http.listeners import raise_open_files_limit
 
 WRITERS = 200
 OPENING_MAX = 64  # watches that are opened at once

@@ -25,11 +25,11 @@ from loadtest.bench.clusters import TIMEOUT_S, Raftkv, request, running
 from loadtest.bench.processes import Failed, cpu_seconds
 from loadtest.bench.programs import ROOT
 from loadtest.bench.results import markdown
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.wire import grpc
-from raftkv.wire.http2 import frames
-from raftkv.wire.http2.header_blocks import encoded
-from raftkv.wire.http2.streams import GRPC_OK
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.wire import grpc
+from raftkv.api.wire.http2 import frames
+from raftkv.api.wire.http2.header_blocks import encoded
+from raftkv.api.wire.http2.streams import GRPC_OK
 from tests.releases.history import RELEASES, checkout
 
 KEYS: Final = 1000

@@ -36,7 +36,8 @@ _PURPOSE: Final = b"raftkv client certificate 1"
 @dataclass(slots=True)
 class Certificate:
     """`names` begins with the common name, which is "" if the certificate has none. Any of the names can
-    match a token, but only the common name can match a user. `api/authentication.py` sets `caller`."""
+    match a token, but only the common name can match a user. `api/pipeline/authentication.py` sets
+    `caller`."""
 
     names: tuple[str, ...]
     expires_s: float

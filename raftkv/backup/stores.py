@@ -2,7 +2,7 @@
 
 The replicated membership lists the cluster's stores by id (`StoreList`). The primary one is called the
 *recorded* store. A node's flags say how to reach stores, and which one its operator wants: its *own* store
-(`--snapshots`). The two differ during a migration (`backup_repair/migration.py`), and on a node with outdated
+(`--snapshots`). The two differ during a migration (`backup/repair/migration.py`), and on a node with outdated
 flags. Such a node still uses the recorded store, for its backups and for its clients' values.
 
 A recorded URL is only a hint where to look, because it leaves out which Ceph cluster is meant. A node tries

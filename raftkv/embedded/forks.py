@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raftkv.config.load import Config
 from raftkv.embedded.loop import is_numeric, listeners_of
-from raftkv.peers.identity import DATA_DIRECTORIES
+from raftkv.node.peers.identity import DATA_DIRECTORIES
 
 
 def release_descriptors(config: Config) -> None:

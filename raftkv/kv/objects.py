@@ -12,7 +12,7 @@ table, and garbage collection never depends on listing the backup store.
 
 The table also has what each member has announced about itself. Its *hold* keeps the objects of a past log
 index from being deleted while it reads them. Its *nominee* is the backup store that it was configured with,
-to which the cluster may migrate (`backup_repair/migration.py`). Its *watermarks* (`marks`) are the sizes of
+to which the cluster may migrate (`backup/repair/migration.py`). Its *watermarks* (`marks`) are the sizes of
 data at which its memory gets tight.
 
     table   "found" member               -> the id of the store that the member has found at its nominee

@@ -8,6 +8,7 @@ its result to the loop as a callback. No code here needs a lock.
 
     raft_node.py           `RaftNode` starts and stops a member, and is the service layer's interface to it
     settings.py            its settings
+    peers/                 the connections between members, and who may connect
     links.py               joins a cluster, admits peers and delivers their messages; stops a rejected node
     data_directory.py      opens its disk; `startup.py` reconciles the journal and the snapshot
     rollback_detection.py  notices that a member runs on an older copy of its disk

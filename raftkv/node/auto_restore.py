@@ -1,6 +1,6 @@
 """`--auto-restore`: lets members that are all empty bootstrap their cluster from its backup.
 
-    1. Each member inspects the store with its own settings, and decides (`backup/restore/automatic.py`).
+    1. Each member inspects the store with its own settings, and decides (`restore/automatic.py`).
     2. If all would restore, the coordinator does so first, and leaves a plan in the store.
     3. It announces the new cluster, and the others restore the state that the plan names.
 
@@ -23,12 +23,12 @@ from typing import Final
 
 import msgspec
 
-from raftkv.backup.restore.moments import text_of
-from raftkv.encryption import DiskKeys
+from raftkv.backup.reading.moments import text_of
 from raftkv.model import Identity, Member, Membership
 from raftkv.node.data_directory import STAGING_DIRECTORY
+from raftkv.node.peers.forming import NO_BACKUP, UNDECIDED, Action, Forming, HasBackup, NoBackup
 from raftkv.node.settings import AutoRestoreSettings, NodeSettings
-from raftkv.peers.forming import NO_BACKUP, UNDECIDED, Action, Forming, HasBackup, NoBackup
+from raftkv.storage.encryption import DiskKeys
 from raftkv.system.build import VersionReplaced, check_version
 from raftkv.system.clock import now_s
 

@@ -3,7 +3,7 @@
     identity.json   the node's name, the ID of its disk, and its cluster (`peers/identity.py`)
     journal/        the log, the term and the vote; its lock keeps out a second process
     snapshots/      the state at an earlier index, from which the log continues (`startup.py`)
-    reserve/        empty files that hold space for the two above (`journal/reserve.py`)
+    reserve/        empty files that hold space for the two above (`storage/journal/reserve.py`)
     witness         how far each member's log is known to have reached (`rollback_detection.py`)
     successor.json  only if this node has met a cluster that was restored from its own (`succession.py`)
     auto-restore/   only while a restored state waits to be installed (`auto_restore.py`)
@@ -21,21 +21,13 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raftkv.encryption import DiskKeys
 from raftkv.errors import READMIT, Fatal
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.kernel_sync import KernelSync
-from raftkv.journal.reserve import DiskWithReserve, Reserve
-from raftkv.journal.writer import data_removed
 from raftkv.model import Membership
 from raftkv.node import in_place, startup
 from raftkv.node.copies import Original, load_original
-from raftkv.node.restore import copy_snapshot
-from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
-from raftkv.node.succession import Verdict, load_verdict
-from raftkv.peers.forming import Persist
-from raftkv.peers.identity import FILE as IDENTITY_FILE
-from raftkv.peers.identity import (
+from raftkv.node.peers.forming import Persist
+from raftkv.node.peers.identity import FILE as IDENTITY_FILE
+from raftkv.node.peers.identity import (
     Stored,
     begin_join,
     check_same_node,
@@ -43,10 +35,18 @@ from raftkv.peers.identity import (
     reconcile,
     record_founding,
 )
+from raftkv.node.restore import copy_snapshot
+from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
+from raftkv.node.succession import Verdict, load_verdict
 from raftkv.raft.engine_setup import InitialState
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import load_machine
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.kernel_sync import KernelSync
+from raftkv.storage.journal.reserve import DiskWithReserve, Reserve
+from raftkv.storage.journal.writer import data_removed
+from raftkv.storage.snapshot.codec import Manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine
 
 RESERVE_DIRECTORY = "reserve"
 STAGING_DIRECTORY = "auto-restore"

@@ -26,11 +26,11 @@ import msgspec
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
-from raftkv.backup.restore.recovery import Target
-from raftkv.backup_repair.check import Check
+from raftkv.backup.reading.recovery import Target
+from raftkv.backup.repair.check import Check
 from raftkv.errors import RaftkvError
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.store import manifest_like
+from raftkv.storage.snapshot.codec import Manifest
+from raftkv.storage.snapshot.store import manifest_like
 
 MIB: Final = 1 << 20
 NICENESS: Final = 19  # the lowest priority

@@ -26,7 +26,7 @@ from raftkv.backup.status import DrillStatus
 from raftkv.errors import RaftkvError
 from raftkv.node.drill import MEMORY_SHARE, Request
 from raftkv.raft.engine import Engine
-from raftkv.snapshot.codec import Manifest
+from raftkv.storage.snapshot.codec import Manifest
 from raftkv.system.build import VersionReplaced, check_version
 from raftkv.system.futures import callback_for
 

@@ -23,7 +23,7 @@ from typing import Final
 
 from raftkv.errors import Fatal
 from raftkv.node import copies, rollback_detection, succession
-from raftkv.peers import identity
+from raftkv.node.peers import identity
 from raftkv.system.sync import replace_file, sync_directory
 
 _PREFIX: Final = "before-recovery-"

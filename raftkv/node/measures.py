@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.metrics import COUNT_BUCKETS, SHORT_BUCKETS, Distribution, Histogram, Sample
-from raftkv.peers.transport import LinkStatus
+from raftkv.node.peers.transport import LinkStatus
 from raftkv.raft.engine import Engine
 from raftkv.raft.status import NodeStatus
 

@@ -15,21 +15,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.backup.restore.recovery import Recovered, Target
-from raftkv.backup.restore.replay import apply_entry
-from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.backup.reading.recovery import Recovered, Target
+from raftkv.backup.reading.replay import apply_entry
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.opening import read_all
-from raftkv.journal.record import INDEX, LogEntry
 from raftkv.kv.machine import Machine
 from raftkv.model import BOOTSTRAP_INDEX, Membership, Predecessor, StoreList
 from raftkv.node.startup import reconcile_log
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import MEMBERSHIP
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import load_machine
+from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.opening import read_all
+from raftkv.storage.journal.record import INDEX, LogEntry
+from raftkv.storage.snapshot.codec import Manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine
 
 
 class LogEnd(NamedTuple):

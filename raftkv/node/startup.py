@@ -24,14 +24,8 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Literal
 
-from raftkv.backup.restore.replay import apply_entry
-from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.backup.reading.replay import apply_entry
 from raftkv.errors import READMIT, JournalDamaged
-from raftkv.journal.disk import Volume
-from raftkv.journal.record import INDEX, LogEntry
-from raftkv.journal.replay import Overflow
-from raftkv.journal.wal import Wal
-from raftkv.journal.writer import journal_failure
 from raftkv.kv.machine import Machine
 from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.raft import protocol
@@ -39,10 +33,16 @@ from raftkv.raft.engine_setup import InitialState
 from raftkv.raft.membership import decode_membership, encode_membership
 from raftkv.raft.messages import MEMBERSHIP, NO_OP
 from raftkv.raft.snapshots.retention import SNAPSHOTS_KEPT
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import load_machine
-from raftkv.snapshot.store import write_snapshot
+from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.storage.journal.disk import Volume
+from raftkv.storage.journal.record import INDEX, LogEntry
+from raftkv.storage.journal.replay import Overflow
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.journal.writer import journal_failure
+from raftkv.storage.snapshot.codec import Manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine
+from raftkv.storage.snapshot.store import write_snapshot
 
 log = logging.getLogger("raftkv.snapshot")
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Literal
 
 from raftkv.backup.status import DrillStatus
-from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import measures
 from raftkv.node.links import Links
@@ -27,6 +26,7 @@ from raftkv.raft.status import (
     Role,
     SnapshotStatus,
 )
+from raftkv.storage.journal.wal import Wal
 from raftkv.system.clock import now_s
 
 

@@ -44,9 +44,9 @@ import msgspec
 
 from raftkv.errors import ClusterReplaced, Fatal
 from raftkv.model import Member, Membership, Predecessor
+from raftkv.node.peers.admission import Hello
+from raftkv.node.peers.identity import generate_id
 from raftkv.node.threads import Executors
-from raftkv.peers.admission import Hello
-from raftkv.peers.identity import generate_id
 from raftkv.raft.core.quorum import majority
 from raftkv.system.clock import now_s
 from raftkv.system.sync import replace_file, sync_directory

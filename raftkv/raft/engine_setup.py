@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raftkv.journal.wal import Wal
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership, Placement
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.codec import Manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
 
 HISTORY = Window(changes=100_000, bytes=64 << 20, age_ms=86_400_000)
 

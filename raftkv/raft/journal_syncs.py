@@ -14,12 +14,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.journal.batch import Batch
-from raftkv.journal.wal import Wal
 from raftkv.raft.core.core import Core
 from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.messages import Message
 from raftkv.raft.ports import Hooks, Ports
+from raftkv.storage.journal.batch import Batch
+from raftkv.storage.journal.wal import Wal
 
 SLOW_S: Final = 0.5
 FAST_S: Final = 0.25  # The gap to `SLOW_S` keeps a borderline disk from flapping between slow and fast.

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Final
 
 from raftkv.config.load import Config
-from raftkv.disk.history_trim import HistoryTrim
-from raftkv.disk.space import DiskSpace
 from raftkv.node.raft_node import RaftNode
+from raftkv.raft.disk_space.history_trim import HistoryTrim
+from raftkv.raft.disk_space.space import DiskSpace
 from raftkv.raft.health.records import voter_with_least_memory
 from raftkv.service import resources
 from raftkv.service.capacity import is_dispensable, memory_of

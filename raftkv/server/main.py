@@ -21,9 +21,9 @@ from urllib.parse import urlsplit
 import uvloop
 
 from raftkv.access.redaction import redacted
+from raftkv.api.http.listeners import raise_open_files_limit
 from raftkv.config.load import Config
 from raftkv.errors import ConfigError, Fatal, SnapshotDamaged
-from raftkv.http.listeners import raise_open_files_limit
 from raftkv.kv import collector
 from raftkv.net.addresses import port_of
 from raftkv.server import allocator

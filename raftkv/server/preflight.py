@@ -24,7 +24,7 @@ from raftkv.net.resolver import Resolver
 from raftkv.net.servers import stop_listening
 from raftkv.net.tls.credentials import Security
 from raftkv.node.copies import reject_address_of_original
-from raftkv.peers.identity import reject_foreign_directory
+from raftkv.node.peers.identity import reject_foreign_directory
 from raftkv.server.client_url import TIMEOUT_S, Failure, ProbeFailed, connect, describe, probe
 from raftkv.server.wiring import issuers_of, security_of
 

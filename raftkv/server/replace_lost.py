@@ -12,7 +12,7 @@ from raftkv.access.bootstrap import REMEDY
 from raftkv.client import ClientError, NotFound
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, NotAMember
-from raftkv.peers.identity import REPLACING
+from raftkv.node.peers.identity import REPLACING
 from raftkv.server.wiring import security_of
 from raftkv.system.sync import replace_file
 

@@ -2,8 +2,8 @@
 
 **The problem.** Any node accepts any request, but only the leader can append to the log, and any node may be
 behind, overloaded or partitioned. Every write still needs an outcome by its deadline: applied, not applied,
-or unknown. This package provides that for both APIs. It does not authorize requests; `api/` does. Handlers
-read the state machine directly once the read barrier has found it fresh enough.
+or unknown. This package provides that for both APIs. It does not authorize requests; `api/pipeline/` does.
+Handlers read the state machine directly once the read barrier has found it fresh enough.
 
 **Where to start.**
 
@@ -17,7 +17,7 @@ read the state machine directly once the read barrier has found it fresh enough.
     locks.py          waits for locks and elections; `lock_queue.py` defines their keys
     lock_list.py      finds the locks under a prefix
     queue_waiters.py  wakes one waiting worker for each job that is ready
-    capacity.py       rejects writes that add data while the quota, the memory or a disk (`disk/`) is short
+    capacity.py       rejects writes that add data while the quota, the memory or a disk is short
     resources.py      measures free memory and disk space
     stored_values.py  enables and disables tiered storage, and runs its background jobs
     reservations.py   reserves objects in the backup store for uploads

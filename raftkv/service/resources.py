@@ -14,7 +14,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.disk.admission import DiskReading
+from raftkv.raft.disk_space.admission import DiskReading
 from raftkv.system import cgroups
 from raftkv.system.cgroups import MemoryPool
 

@@ -22,6 +22,8 @@ from itertools import accumulate, groupby, islice
 from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
+from raftkv.backup.tiered.cache import Values
+from raftkv.backup.tiered.resolver import BATCH_BYTES, filled_change, offloaded_references
 from raftkv.errors import Compacted, ValueNotInline
 from raftkv.kv.glob import Glob
 from raftkv.kv.history.history import Change, Segment
@@ -29,8 +31,6 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
 from raftkv.service.watchers import WatcherSet
-from raftkv.tiered.cache import Values
-from raftkv.tiered.resolver import BATCH_BYTES, filled_change, offloaded_references
 
 Range = tuple[Key, Key | None]  # start <= key < end; None: no end
 Revision = tuple[int, list[bytes]]  # a revision, and its changes as `MessageFormat.encode` returned them

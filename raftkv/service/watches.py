@@ -26,6 +26,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+from raftkv.backup.tiered.resolver import Resolver
 from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
 from raftkv.kv.glob import Glob
 from raftkv.kv.history.history import Change, History, RunSegment, Segment
@@ -35,7 +36,6 @@ from raftkv.kv.record import Key
 from raftkv.service.watch_feeds import Backlog, Feed, MessageFormat, Range, Revision
 from raftkv.service.watchers import TakeResult, Watcher, WatcherState
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
-from raftkv.tiered.resolver import Resolver
 
 log = logging.getLogger("raftkv.service")
 

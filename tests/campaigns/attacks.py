@@ -25,8 +25,8 @@ from typing import Any
 import uvloop
 from h2.exceptions import ProtocolError
 
-from raftkv.api.routes import ROUTES
-from raftkv.etcd import messages_pb2 as etcd
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.pipeline.routes import ROUTES
 from tests.contract.http2 import Client as Http2Client
 
 MIB = b"x" * (1 << 20)

@@ -35,10 +35,10 @@ from raftkv.backup.layout.ranges import Clock
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
-from raftkv.backup.restore.recovery import History, Target
-from raftkv.backup_repair import check
-from raftkv.backup_restore import restore
-from raftkv.backup_restore.values import Destination
+from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.repair import check
+from raftkv.backup.tiered.copying import read_pieces
+from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import RaftkvError
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
@@ -55,9 +55,9 @@ from raftkv.model import Reference
 from raftkv.node import drill as node_drill
 from raftkv.node import snapshots as node_snapshots
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.tiered.copying import read_pieces
-from raftkv.tiered.objects import Objects
+from raftkv.restore import restore
+from raftkv.restore.values import Destination
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, TIME_MS
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, publish

@@ -50,7 +50,7 @@ int fdatasync(int fd) {
     if (access(getenv("SLOW_WHILE"), F_OK) == 0) usleep(200000);
     return real(fd);
 }
-/* Without io_setup the node syncs by fdatasync alone: see raftkv/journal/kernel_sync.py. */
+/* Without io_setup the node syncs by fdatasync alone: see raftkv/storage/journal/kernel_sync.py. */
 long syscall(long number, ...) {
     static long (*real)(long, ...);
     long given[6];

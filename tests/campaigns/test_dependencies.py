@@ -27,7 +27,7 @@ TESTS = (
     "etcd/test_stored_auth.py",  # bcrypt
     "unit/client/test_client.py",  # aiohttp
     "unit/backup/buckets/test_encrypted.py",  # cryptography
-    "unit/wire/test_header_blocks.py",  # hpack
+    "unit/api/wire/test_header_blocks.py",  # hpack
     "unit/cluster/test_import_formats.py",  # pyyaml, python-dotenv, javaproperties, tomlkit
     "unit/test_metrics.py",  # prometheus-client
     "unit/backup/buckets/test_s3_settings.py",  # boto3

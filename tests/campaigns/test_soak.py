@@ -64,7 +64,8 @@ MOMENTS = [
     moment("crashes", "-k test_kill_at_every_operation"),
     moment("examples", "-k test_a_damaged_file_is_ignored"),
     moment(
-        "mutation", "--mutants 2 --score 0 --only raftkv/peers/identity.py tests/unit/peers/test_identity.py"
+        "mutation",
+        "--mutants 2 --score 0 --only raftkv/node/peers/identity.py tests/unit/node/peers/test_identity.py",
     ),
 ]
 

@@ -29,7 +29,7 @@ from raftkv.config.kinds import MEMBERS_MAX
 from raftkv.config.setting import Setting
 from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from raftkv.model import Membership, Predecessor
-from raftkv.peers.identity import adopt
+from raftkv.node.peers.identity import adopt
 from tests.chart.rendering import CHART, NAME, container, objects, one, pod_of, render, secret_bytes
 from tests.kubernetes import program
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
+from raftkv.api.etcd.methods import WATCH, methods
 from raftkv.client import SyncClient
-from raftkv.etcd.methods import WATCH, methods
 from tests.chart.rendering import Object, objects
 from tests.chart.test_examples import VALUES
 from tests.support.waiting import HANG_S

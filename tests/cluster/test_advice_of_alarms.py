@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port
-from raftkv.backup.restore.recovery import Recovered, Target
+from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.client import ClientError, Unavailable
 from raftkv.errors import READMIT
 from raftkv.kv.machine import Machine

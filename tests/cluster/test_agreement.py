@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from cluster.local import LocalCluster, find_base_port, get
-from raftkv.backup.restore.recovery import Recovered, Target
+from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.client import SyncClient
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port
-from raftkv.rest.openapi import document
+from raftkv.api.rest.openapi import document
 from scripts.generate.reference_docs import api_page
 from scripts.generate.reference_docs.curl import example
 from tests.documentation.examples import Shell, sections

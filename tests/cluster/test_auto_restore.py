@@ -12,7 +12,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from cluster.local.data_directory import resolve_settings
 from raftkv.client import SyncClient
-from raftkv.peers.identity import load_or_create
+from raftkv.node.peers.identity import load_or_create
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 LARGE = b"large" * 20_000

@@ -115,7 +115,12 @@ def test_only_a_build_that_compiles_requires_mypy(project: Path) -> None:
 
 def test_a_build_neither_takes_nor_leaves_stale_files(project: Path) -> None:
     """The build of a rollback would pack whatever this one leaves in build/lib."""
-    stale = ("build/lib/raftkv/stale.py", "raftkv/stale.so", "raftkv/stale.txt", "raftkv/console/stale.orig")
+    stale = (
+        "build/lib/raftkv/stale.py",
+        "raftkv/stale.so",
+        "raftkv/stale.txt",
+        "raftkv/api/console/stale.orig",
+    )
     for name in (*stale, "raftkv.egg-info/SOURCES.txt"):
         (project / name).parent.mkdir(parents=True, exist_ok=True)
         (project / name).write_text("\n".join(stale))
@@ -125,7 +130,7 @@ def test_a_build_neither_takes_nor_leaves_stale_files(project: Path) -> None:
         tarfile.open(*project.glob("dist/*.gz")) as sdist,
     ):
         for names in (wheel.namelist(), sdist.getnames()):
-            assert any(name.endswith("raftkv/console/main.js") for name in names)
+            assert any(name.endswith("raftkv/api/console/main.js") for name in names)
             assert [name for name in names if Path(name).stem == "stale"] == []
     assert list((project / "build").rglob("*.py")) == [project / stale[0]]
 

@@ -3,9 +3,9 @@
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.backup.restore.timeline import Timeline
-from raftkv.backup_restore.restore import open_store
+from raftkv.backup.reading.timeline import Timeline
 from raftkv.client import SyncClient
+from raftkv.restore.restore import open_store
 from tests.support.waiting import HANG_S, wait_until
 
 TOKEN = f"rkv_{'a' * 12}_{'b' * 48}"

@@ -18,9 +18,9 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import ClientError, SyncClient
-from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.errors import JournalFailed
 from raftkv.node.data_directory import DataDirectory
+from raftkv.storage.encryption import NOT_ENCRYPTED
 from tests.support.waiting import HANG_S, wait_until
 from tests.unit.server.test_log_writer import fill
 

@@ -43,7 +43,7 @@ def test_the_console_reloads_only_in_another_cluster(second: str | None, resumes
         const sessionStorage = { getItem() {} }, document = new EventTarget();
         const parameter = (...pair) => pair, parsed = JSON.parse;
         Date.now = () => 0;"""
-    module = re.sub(r"(?m)^import .*", "", (ROOT / "raftkv/console/api.js").read_text())
+    module = re.sub(r"(?m)^import .*", "", (ROOT / "raftkv/api/console/api.js").read_text())
     view = """const load = () => (console.log("load"), 0), note = { replaceChildren() {} };
         await follow({}, new AbortController().signal, { load, onChange, note });"""
     assert run(browser + module + view, second) == [

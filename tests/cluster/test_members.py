@@ -22,8 +22,8 @@ import pytest
 from cluster.local import PORTS_PER_NODE, LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.admission import AdmissionState
-from raftkv.peers.transport import split_address
+from raftkv.node.peers.admission import AdmissionState
+from raftkv.node.peers.transport import split_address
 from tests.cluster.advice import operating
 from tests.support.waiting import wait_settled, wait_until
 from tests.unit.raft_port import BarePeer

@@ -28,10 +28,10 @@ from cluster.diagnosis.survey import survey
 from cluster.local import find_base_port
 from cluster.local.nodes import get
 from raftkv.access.secret import new_token
+from raftkv.api.http.app import ApiServer
 from raftkv.client import Client, tls_context
 from raftkv.config.load import load
 from raftkv.errors import Fatal
-from raftkv.http.app import ApiServer
 from raftkv.server import client_url, preflight
 from raftkv.server.node import NodeServer
 from tests.support.certificates import Certificates

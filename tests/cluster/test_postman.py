@@ -17,8 +17,8 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.api.router import match
-from raftkv.rest.openapi import document
+from raftkv.api.pipeline.router import match
+from raftkv.api.rest.openapi import document
 from tests.support.waiting import wait_settled
 from tests.unit.loadtest.test_postman import ALL
 

@@ -17,7 +17,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.client import ClientError, SyncClient
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
-from raftkv.snapshot.loader import verify
+from raftkv.storage.snapshot.loader import verify
 from tests.support.ceph import Ceph
 from tests.support.waiting import wait_until
 

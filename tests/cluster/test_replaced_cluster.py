@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from raftkv.backup_restore.restore import open_store
+from raftkv.restore.restore import open_store
 from tests.cluster.advice import operating
 from tests.support.waiting import wait_until
 

@@ -18,12 +18,12 @@ import pytest
 from cluster.local import LocalCluster, find_base_port, get
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.recovery import Target, recover
+from raftkv.backup.reading.recovery import Target, recover
 from raftkv.client import ClientError, SyncClient
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import GrantLease, KeepHistory, LeasedPut
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.campaigns import backup_restore, packages
 from tests.cluster.commands import run_text
 from tests.support.ceph import Ceph

@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
-from raftkv.backup.restore.recovery import History
-from raftkv.backup_restore.restore import open_store
+from raftkv.backup.reading.recovery import History
+from raftkv.restore.restore import open_store
 from tests.cluster.advice import operating
 from tests.support.waiting import wait_until
 

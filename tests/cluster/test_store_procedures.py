@@ -24,11 +24,11 @@ from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.recovery import History, Target, recover
+from raftkv.backup.reading.recovery import History, Target, recover
+from raftkv.backup.tiered.copying import read_pieces
+from raftkv.backup.tiered.objects import Objects
 from raftkv.client import ClientError, SyncClient
 from raftkv.model import Item
-from raftkv.tiered.copying import read_pieces
-from raftkv.tiered.objects import Objects
 from tests.cluster.store_site import LARGE_BYTES, SMALL_QUOTA, Site, running, under_writes
 from tests.cluster.test_values_in_store import command
 from tests.support.volumes import Volume
@@ -221,7 +221,9 @@ def full_pool(
 @pytest.mark.parametrize("filled", [full_directory, full_pool])
 def test_a_full_store_frees_deleted_values(tmp_path: Path, request, monkeypatch, filled) -> None:
     # A deleted value is also kept for the slowest possible read, which would only make this test longer.
-    (tmp_path / "sitecustomize.py").write_text("from raftkv.tiered import garbage\ngarbage.GRACE_MS = 0\n")
+    (tmp_path / "sitecustomize.py").write_text(
+        "from raftkv.backup.tiered import garbage\ngarbage.GRACE_MS = 0\n"
+    )
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     flags = ("--snapshot-interval-seconds", "2")
     with filled(request, tmp_path) as (stores, set_full), running(tmp_path, *flags, stores=stores) as site:

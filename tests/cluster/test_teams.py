@@ -16,9 +16,9 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.methods import WATCH
 from raftkv.client import Client, OverQuota
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.methods import WATCH
 from tests.campaigns.planned_work.haproxy import haproxy_for
 from tests.cluster.advice import STEADY, Operator, operating
 from tests.etcd.peers import Caller

@@ -25,8 +25,8 @@ from cluster.certificate_authority import Authority
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client, SyncClient, Unavailable, tls_context
 from raftkv.model import Identity
-from raftkv.peers.admission import AdmissionState
-from raftkv.peers.handshake import Dialer, Established, Rejected, Send
+from raftkv.node.peers.admission import AdmissionState
+from raftkv.node.peers.handshake import Dialer, Established, Rejected, Send
 from raftkv.system.build import VERSION
 from tests.cluster.commands import run_bytes
 from tests.support.certificates import Certificates, old_tls

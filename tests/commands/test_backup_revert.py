@@ -5,10 +5,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from raftkv.backup.tiered.objects import PART_BYTES
 from raftkv.client import Client, Unavailable
 from raftkv.client.responses import transient
 from raftkv.embedded import Node
-from raftkv.tiered.objects import PART_BYTES
 from tests.cluster.commands import run_text
 from tests.support.waiting import wait_until
 

@@ -17,13 +17,13 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from raftkv.api.http.app import ApiServer
+from raftkv.backup.tiered.store import ValueStore
 from raftkv.client import SyncClient
 from raftkv.config.limits import Limits
-from raftkv.http.app import ApiServer
 from raftkv.kv.machine import Machine
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.kv_service import KVService
-from raftkv.tiered.store import ValueStore
 from tests.contract.backends import backend
 from tests.contract.local import LocalConsensus
 from tests.contract.plain import Http, Reply

@@ -24,7 +24,7 @@ from h2.events import (
 )
 from h2.exceptions import ProtocolError
 
-from raftkv.wire.request_head import HEADER
+from raftkv.api.wire.request_head import HEADER
 from tests.contract.plain import DEADLINE_S, Http, Reply
 
 RESPONSE_EVENTS = (

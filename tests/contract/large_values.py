@@ -5,12 +5,12 @@ import random
 from contextlib import asynccontextmanager
 
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.tiered.objects import PART_BYTES, parse_part_name
+from raftkv.backup.tiered.store import ValueStore
 from raftkv.errors import RaftkvError, StoreUnavailable
 from raftkv.kv.operations.values import SetValueMode
 from raftkv.model import Membership
 from raftkv.system.clock import deadline_in
-from raftkv.tiered.objects import PART_BYTES, parse_part_name
-from raftkv.tiered.store import ValueStore
 from tests.contract.conftest import start_node
 from tests.sim.bucket import MemoryBucket
 

@@ -14,15 +14,15 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv.access.audit import AccessedKeys, Audit
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.methods import OBSERVE, PUT, RANGE, WATCH
+from raftkv.api.wire.pause_detector import reset
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH
 from raftkv.kv.operations.history import MakeHistoryLast
 from raftkv.net.tls.credentials import Security
 from raftkv.server.logs import audit_to_file
-from raftkv.wire.pause_detector import reset
 from tests.cluster.commands import run_bytes
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Mapping
 
 import pytest
 
-from raftkv.api.routes import ROUTES, Route
+from raftkv.api.pipeline.routes import ROUTES, Route
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import Put
 from raftkv.net.tls.credentials import Security

@@ -208,6 +208,6 @@ async def test_an_expired_certificate_cannot_resume_a_session(
 
     assert await asyncio.to_thread(connect_and_get) == (False, b"HTTP/1.1 200")
     assert await asyncio.to_thread(connect_and_get) == (True, b"HTTP/1.1 200")
-    monkeypatch.setattr("raftkv.http.http1.time", lambda: time.time() + 400 * 86_400)
+    monkeypatch.setattr("raftkv.api.http.http1.time", lambda: time.time() + 400 * 86_400)
     with pytest.raises((ConnectionError, ssl.SSLEOFError)):
         await asyncio.to_thread(connect_and_get)

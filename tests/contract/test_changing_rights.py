@@ -12,8 +12,8 @@ from functools import partial
 import pytest
 
 from raftkv.access.guard import Guard
-from raftkv.api.reader import Reader
-from raftkv.api.scheduler import Scheduler
+from raftkv.api.pipeline.reader import Reader
+from raftkv.api.pipeline.scheduler import Scheduler
 from raftkv.config.limits import Limits
 from raftkv.errors import Forbidden
 from raftkv.kv.leases import LeaseTable
@@ -164,7 +164,7 @@ def change_role_in_turn(team: Team, grants: tuple[Grant, ...], monkeypatch: pyte
     async def take(*_: object, **__: object) -> None:
         team.set_role(*grants)
 
-    monkeypatch.setattr("raftkv.api.time_slices.RANGE_KEYS_LONG", 0)
+    monkeypatch.setattr("raftkv.api.pipeline.time_slices.RANGE_KEYS_LONG", 0)
     monkeypatch.setattr(Scheduler, "take", take)
 
 

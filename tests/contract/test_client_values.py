@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.api.wire.problems import TABLE
 from raftkv.client import LineResult, NotFound, SyncClient
 from raftkv.client.responses import Problem, error_of
-from raftkv.wire.problems import TABLE
 from tests.contract.conftest import client_of_new_node
 from tests.support.seeds import sample
 

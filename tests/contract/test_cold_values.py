@@ -11,13 +11,16 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.services import ranges
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.tiered import cache, resolver
+from raftkv.backup.tiered.objects import Objects
+from raftkv.backup.tiered.store import ValueStore
 from raftkv.config.limits import Limits
 from raftkv.errors import InFlight, Overloaded, RaftkvError, StoreUnavailable
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import Code
-from raftkv.etcd.services import ranges
 from raftkv.kv.operations import Append, Delete, DeletePrefix, GrantLease, LeasedPut, Put
 from raftkv.kv.operations.values import (
     Move,
@@ -32,9 +35,6 @@ from raftkv.service.writes import offloaded
 from raftkv.service.writes.idempotency import keyed
 from raftkv.service.writes.offloaded import OffloadedWrites
 from raftkv.system.clock import deadline_in
-from raftkv.tiered import cache, resolver
-from raftkv.tiered.objects import Objects
-from raftkv.tiered.store import ValueStore
 from tests.contract.conftest import start_node
 from tests.contract.plain import request
 from tests.contract.test_http_watch import watching

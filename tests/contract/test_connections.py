@@ -21,18 +21,18 @@ from time import monotonic
 
 import pytest
 
-from raftkv.api.request import Request, Streamed
+from raftkv.api.http import http1
+from raftkv.api.http.http1 import MAY_FOLLOW, State
+from raftkv.api.pipeline.request import Request, Streamed
+from raftkv.api.wire.body import Body
+from raftkv.api.wire.pause_detector import reset
+from raftkv.api.wire.responses import Response
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotLeader, Overloaded, RaftkvError
-from raftkv.http import http1
-from raftkv.http.http1 import MAY_FOLLOW, State
 from raftkv.kv.operations import Append, Command, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.raft.requests.proposals import Done
-from raftkv.wire.body import Body
-from raftkv.wire.pause_detector import reset
-from raftkv.wire.responses import Response
 from tests.contract import test_bad_requests
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import assert_freed

@@ -10,14 +10,14 @@ from typing import get_args
 import pytest
 
 import raftkv
-from raftkv.api.telemetry.alarms import ALARMS
+from raftkv.api.pipeline.telemetry.alarms import ALARMS
+from raftkv.api.rest.console import PAGE
 from raftkv.metrics import Metrics
 from raftkv.raft.health.grouping import group_problems
 from raftkv.raft.health.verdict import Kind, Problem
-from raftkv.rest.console import PAGE
 from tests.contract.plain import Http
 
-STATIC_DIR = Path(raftkv.__file__).parent / "console"
+STATIC_DIR = Path(raftkv.__file__).parent / "api" / "console"
 FILES = sorted(path.name for path in STATIC_DIR.iterdir())
 BYTES_MAX = 150_000  # transferred for the first view
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.methods import OBSERVE, WATCH
+from raftkv.api.wire.parsing import parse_timeout
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.methods import OBSERVE, WATCH
-from raftkv.wire.parsing import parse_timeout
 from tests.contract.conftest import Node, start_node
 from tests.contract.large_values import LARGE, FaultyBucket, large_node
 from tests.contract.plain import Http, Reply, request
@@ -126,7 +126,7 @@ async def test_a_handler_that_asks_for_too_much_gets_only_what_it_has_opened(
 ) -> None:
     for key in ("hr/a", "shop/a", "web/a"):
         await admin("PUT", f"/v1/kv/{key}", b"")
-    monkeypatch.setattr("raftkv.rest.keyspace.ranges.ListedRange.bounds", lambda *_: (b"", None))
+    monkeypatch.setattr("raftkv.api.rest.keyspace.ranges.ListedRange.bounds", lambda *_: (b"", None))
     assert [item["key"] for item in (await shop("GET", "/v1/kv?prefix=shop/")).json["items"]] == ["shop/a"]
 
 
@@ -190,5 +190,5 @@ async def test_a_lease_is_checked_again_after_a_write_has_waited(admin, shop, mo
         return 0
 
     await post(admin, "/v1/leases", ttl=600, id="7")
-    monkeypatch.setattr("raftkv.api.time_slices.take_for_range", attach_meanwhile)
+    monkeypatch.setattr("raftkv.api.pipeline.time_slices.take_for_range", attach_meanwhile)
     assert (await shop("DELETE", "/v1/leases/7")).status == 403

@@ -11,10 +11,10 @@ from time import monotonic
 
 import pytest
 
+from raftkv.api.rest.keyspace import large_values
+from raftkv.api.wire import body
+from raftkv.backup.tiered.cache import Cache
 from raftkv.config.limits import Limits
-from raftkv.rest.keyspace import large_values
-from raftkv.tiered.cache import Cache
-from raftkv.wire import body
 from tests.contract.large_values import large_node
 from tests.contract.plain import request
 from tests.contract.test_cold_values import running_node

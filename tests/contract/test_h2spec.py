@@ -24,7 +24,7 @@ H2SPEC = "github.com/summerwind/h2spec/cmd/h2spec@latest"
 async def test_h2spec_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs over TLS, because the plaintext port treats anything other than HTTP/2 as HTTP/1.1."""
     # h2spec exceeds the first limit on streams that it was told, which could have risen on a busy machine.
-    monkeypatch.setattr("raftkv.http.http2.LONG_LIVED_S", float("inf"))
+    monkeypatch.setattr("raftkv.api.http.http2.LONG_LIVED_S", float("inf"))
     install = await asyncio.create_subprocess_exec(
         "go", "install", H2SPEC, env={**os.environ, "GOBIN": str(tmp_path)}, stdout=PIPE, stderr=STDOUT
     )

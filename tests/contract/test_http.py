@@ -10,9 +10,9 @@ from urllib.parse import quote
 
 import pytest
 
+from raftkv.api.rest.keyspace.batch import PART_LINES_MAX
 from raftkv.config.limits import LIMITS
 from raftkv.config.settings import SETTINGS
-from raftkv.rest.keyspace.batch import PART_LINES_MAX
 from raftkv.service.kv_service import LONG_BYTES
 from tests.contract.conftest import Node
 from tests.contract.plain import Http, request

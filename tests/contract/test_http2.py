@@ -17,14 +17,14 @@ from h2.events import ConnectionTerminated, DataReceived, ResponseReceived, Sett
 from h2.settings import SettingCodes
 from hpack import Encoder
 
+from raftkv.api.http.http2 import CLOSED, FREE_CALLS_MAX, Http2Connection
+from raftkv.api.wire.http2 import frames
+from raftkv.api.wire.http2.grpc_calls import Grpc
+from raftkv.api.wire.http2.streams import Stream
+from raftkv.api.wire.pause_detector import PauseDetector
+from raftkv.api.wire.problems import PROBLEM
 from raftkv.config.limits import Limits
-from raftkv.http.http2 import CLOSED, FREE_CALLS_MAX, Http2Connection
 from raftkv.net.tls.credentials import Security
-from raftkv.wire.http2 import frames
-from raftkv.wire.http2.grpc_calls import Grpc
-from raftkv.wire.http2.streams import Stream
-from raftkv.wire.pause_detector import PauseDetector
-from raftkv.wire.problems import PROBLEM
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import assert_freed
 from tests.contract.http2 import Client, Headers, Http2, grpc_headers, to_http2

@@ -12,15 +12,15 @@ from hpack import Encoder
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from raftkv.api.http.app import ApiServer
+from raftkv.api.http.http2 import CONNECTION_WINDOW_BYTES, FREE_CALLS_MAX, WAITING, Http2Connection
+from raftkv.api.wire.http2 import frames
+from raftkv.api.wire.http2.frames import HEAD, HEAD_BYTES, PREFACE, frame
+from raftkv.api.wire.http2.grpc_calls import Grpc
+from raftkv.api.wire.http2.streams import Stream
 from raftkv.config.limits import Limits
-from raftkv.http.app import ApiServer
-from raftkv.http.http2 import CONNECTION_WINDOW_BYTES, FREE_CALLS_MAX, WAITING, Http2Connection
 from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
-from raftkv.wire.http2 import frames
-from raftkv.wire.http2.frames import HEAD, HEAD_BYTES, PREFACE, frame
-from raftkv.wire.http2.grpc_calls import Grpc
-from raftkv.wire.http2.streams import Stream
 from tests.contract.local import LocalConsensus
 from tests.fuzz.http import Wire
 from tests.support.seeds import sample

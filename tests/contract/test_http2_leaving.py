@@ -9,8 +9,8 @@ from time import monotonic
 import pytest
 from h2.events import ConnectionTerminated, PingAckReceived, StreamReset
 
+from raftkv.api.http import app, http2
 from raftkv.config.limits import Limits
-from raftkv.http import app, http2
 from tests.contract.conftest import Node
 from tests.contract.http2 import Client
 from tests.contract.test_http2 import request_headers

@@ -127,7 +127,7 @@ async def test_an_unfinished_tls_shutdown_does_not_block_new_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     """Evicted connections must be aborted, not just notified."""
-    monkeypatch.setattr("raftkv.http.listeners.TLS_CONNECTIONS_SPARE", 2)
+    monkeypatch.setattr("raftkv.api.http.listeners.TLS_CONNECTIONS_SPARE", 2)
     certificates = Certificates(tmp_path)
     tls = client_context(certificates.ca)
     node = await start_node(Limits(connections_max=10), tls=tls, security=Security(certificates.api()))

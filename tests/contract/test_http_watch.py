@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.api.rest.keyspace import watch
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
 from raftkv.kv.operations import Adopt, Compact, Put
-from raftkv.rest.keyspace import watch
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node

@@ -18,7 +18,7 @@ from tests.support.waiting import until
 __all__ = ["admin", "node"]
 
 EMPTY_STATUS = {"queue": 200, "key": 304, "prefix": 304, "locks": 409, "elections": 409}
-THRESHOLD = "raftkv.api.request.FREE_WAIT_S_MIN"
+THRESHOLD = "raftkv.api.pipeline.request.FREE_WAIT_S_MIN"
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import zipfile
 import pytest
 
 from cluster.commands.progress import upload_progress
+from raftkv.backup.tiered.objects import Objects
 from raftkv.client import BadRequest, Client, PreconditionFailed, StreamCut, SyncClient, Unavailable
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, Limits
 from raftkv.errors import CommitTimeout
-from raftkv.tiered.objects import Objects
 from tests.contract.conftest import client_of_new_node
 from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, FaultyBucket, start_large_node
 from tests.unit.cluster.commands.running import run

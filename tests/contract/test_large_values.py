@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from raftkv.backup.tiered.objects import PART_BYTES, Objects
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
 from raftkv.kv.operations import Put, SetPrefixQuota
@@ -16,7 +17,6 @@ from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
 from raftkv.service import reservations
 from raftkv.system.clock import deadline_in
-from raftkv.tiered.objects import PART_BYTES, Objects
 from tests.contract import tokens
 from tests.contract.http2 import Http2
 from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, FaultyBucket, large_node

@@ -19,28 +19,28 @@ import pytest
 from h2.events import PingAckReceived
 from h2.exceptions import StreamClosedError
 
-from raftkv.api.relay import relay
-from raftkv.api.request import Request
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.methods import OBSERVE, WATCH
+from raftkv.api.etcd.services import watch as etcd_watch
+from raftkv.api.http.http1 import Http1Connection
+from raftkv.api.http.http2 import Http2Connection
+from raftkv.api.pipeline.relay import relay
+from raftkv.api.pipeline.request import Request
+from raftkv.api.rest.keyspace import watch
+from raftkv.api.wire.grpc import framed
+from raftkv.api.wire.http2.streams import Stream
+from raftkv.api.wire.pause_detector import reset
 from raftkv.budget import Allocation
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.methods import OBSERVE, WATCH
-from raftkv.etcd.services import watch as etcd_watch
-from raftkv.http.http1 import Http1Connection
-from raftkv.http.http2 import Http2Connection
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
-from raftkv.peers import tunnel
-from raftkv.peers.inbound import InboundConnection
-from raftkv.peers.outbound import OutboundConnection
-from raftkv.rest.keyspace import watch
+from raftkv.node.peers import tunnel
+from raftkv.node.peers.inbound import InboundConnection
+from raftkv.node.peers.outbound import OutboundConnection
 from raftkv.service import locks
 from raftkv.system.clock import deadline_in
-from raftkv.wire.grpc import framed
-from raftkv.wire.http2.streams import Stream
-from raftkv.wire.pause_detector import reset
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import nothing_outlives
 from tests.contract.http2 import Client, grpc_headers, to_http2

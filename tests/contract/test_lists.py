@@ -11,13 +11,13 @@ from urllib.parse import urlencode
 
 import pytest
 
+from raftkv.api.rest.keyspace import ranges
 from raftkv.client import BadRequest, SyncClient, reads
 from raftkv.config.limits import Limits
 from raftkv.kv import table
 from raftkv.kv.glob import Glob
 from raftkv.kv.history import past
 from raftkv.kv.operations import Delete, Put, Transaction
-from raftkv.rest.keyspace import ranges
 from raftkv.service.reads import scans
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node

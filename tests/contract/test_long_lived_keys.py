@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.api.writes import HASHED_BYTES_MAX
+from raftkv.api.pipeline.writes import HASHED_BYTES_MAX
 from raftkv.config.limits import Limits
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import ExpireOutcomes

@@ -10,6 +10,9 @@ import pytest
 
 from raftkv.backup.expiry.restorable import Restorable
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.tiered import garbage, offload
+from raftkv.backup.tiered.objects import Objects
+from raftkv.backup.tiered.store import ValueStore
 from raftkv.errors import BadRequest, Overloaded, QuotaExceeded, RaftkvError, StoreUnavailable
 from raftkv.kv import idempotency
 from raftkv.kv.operations import Append, Compare, Delete, Get, Idempotency, Put, Transaction
@@ -21,9 +24,6 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.writes import offloaded
 from raftkv.system.clock import deadline_in
 from raftkv.system.supervisor import Supervisor
-from raftkv.tiered import garbage, offload
-from raftkv.tiered.objects import Objects
-from raftkv.tiered.store import ValueStore
 from tests.contract.local import LocalConsensus
 from tests.sim.program.store import Store
 from tests.support.waiting import until

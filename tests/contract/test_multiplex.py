@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from raftkv.api import time_slices
+from raftkv.api.pipeline import time_slices
+from raftkv.api.rest.keyspace.multiplex import BYTES_MAX
 from raftkv.config.limits import Limits
-from raftkv.rest.keyspace.multiplex import BYTES_MAX
 from raftkv.service.kv_service import LONG_BYTES
 from tests.contract.conftest import start_node
 from tests.contract.plain import Http, Reply

@@ -19,15 +19,15 @@ import pytest
 from h2.events import PingReceived, ResponseReceived
 
 from cluster.certificate_authority import LOCAL_HOSTS, make_all
+from raftkv.api.http import app, http1, http2
+from raftkv.api.rest.keyspace import watch
 from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, reads, watching
 from raftkv.client.responses import Problem
 from raftkv.client.transport import requests, sessions
 from raftkv.config.limits import Limits
-from raftkv.http import app, http1, http2
 from raftkv.net.resolver import Address, Resolver
 from raftkv.objects import ReplCounter, Replica
 from raftkv.objects.log import Log
-from raftkv.rest.keyspace import watch
 from tests.contract import http2 as h2
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request

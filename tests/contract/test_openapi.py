@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.router import match
-from raftkv.api.routes import BY_QUERY, ROUTES, Route
-from raftkv.rest.openapi import document
-from raftkv.rest.openapi.errors import STATUS_BY_CODE, codes_of
-from raftkv.wire.parsing import IN_BASE64
-from raftkv.wire.problems import TABLE
+from raftkv.api.pipeline.router import match
+from raftkv.api.pipeline.routes import BY_QUERY, ROUTES, Route
+from raftkv.api.rest.openapi import document
+from raftkv.api.rest.openapi.errors import STATUS_BY_CODE, codes_of
+from raftkv.api.wire.parsing import IN_BASE64
+from raftkv.api.wire.problems import TABLE
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
 from tests.contract.test_bad_requests import ALL

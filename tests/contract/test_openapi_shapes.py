@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from raftkv.api.routes import ROUTES
-from raftkv.rest.openapi import document
-from raftkv.rest.openapi.examples import LINES, REQUESTS, RESPONSES
-from raftkv.rest.openapi.json_schema import REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
-from raftkv.wire.responses import JSON, NDJSON
+from raftkv.api.pipeline.routes import ROUTES
+from raftkv.api.rest.openapi import document
+from raftkv.api.rest.openapi.examples import LINES, REQUESTS, RESPONSES
+from raftkv.api.rest.openapi.json_schema import REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
+from raftkv.api.wire.responses import JSON, NDJSON
 
 DOCUMENT = document("1.0")
 IMPLEMENTED = [route for route in ROUTES if route.responses]

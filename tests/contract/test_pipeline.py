@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.methods import PUT
 from raftkv.config.limits import Limits
 from raftkv.errors import Forbidden, Unauthenticated
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.methods import PUT
 from raftkv.kv.operations import Command, EndLease, GrantLease, LeasedPut, Put, Transaction
 from raftkv.kv.operations.history import MakeHistoryLast
 from raftkv.net.tls.credentials import Security

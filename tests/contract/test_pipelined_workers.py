@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.api.telemetry.request_log import RequestLog
+from raftkv.api.pipeline.telemetry.request_log import RequestLog
+from raftkv.api.rest.keyspace import multiplex
 from raftkv.client import Client, Job, Queue
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.pipelining import CALL_BYTES_MAX
 from raftkv.config.limits import Limits
-from raftkv.rest.keyspace import multiplex
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.test_audit import start, stop_and_read_log

@@ -12,12 +12,12 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from raftkv.api.rest.keyspace.multiplex import BYTES_MAX, REQUESTS_MAX
 from raftkv.client import BadRequest, Client
 from raftkv.client.transport import pipelining
 from raftkv.client.transport.connections import Connections
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import Delete, Put
-from raftkv.rest.keyspace.multiplex import BYTES_MAX, REQUESTS_MAX
 from tests.contract.concurrent_program import Program
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http

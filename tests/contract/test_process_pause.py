@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.api.wire.pause_detector import PauseDetector
 from raftkv.config.limits import Limits
 from raftkv.errors import NotLeader, Overloaded
-from raftkv.wire.pause_detector import PauseDetector
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
 

@@ -24,10 +24,10 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.uploads import Upload
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.machine import Machine
-from raftkv.snapshot import store as store_module
-from raftkv.snapshot.codec import Manifest, encode_manifest
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import check, load_machine, verify
+from raftkv.storage.snapshot import store as store_module
+from raftkv.storage.snapshot.codec import Manifest, encode_manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import check, load_machine, verify
 from tests.contract.backends import Backend, DirectoryBackend, RadosBackend, S3Backend
 from tests.support.ceph import Ceph
 from tests.support.seeds import sample

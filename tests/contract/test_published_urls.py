@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftkv.api.published import published_url
+from raftkv.api.http import http1
+from raftkv.api.pipeline.published import published_url
 from raftkv.config.kinds import PUBLISHED_URLS
-from raftkv.http import http1
 from tests.contract.conftest import start_node
 
 URLS = {"n1": "http://127.0.0.1:8400", "n2": "http://127.0.0.1:8410"}

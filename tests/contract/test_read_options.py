@@ -5,9 +5,9 @@ from urllib.parse import urlencode
 
 import pytest
 
-from raftkv.api import reader
+from raftkv.api.pipeline import reader
+from raftkv.api.rest.keyspace import ranges, watch
 from raftkv.kv.operations import GrantLease, LeasedPut, Put
-from raftkv.rest.keyspace import ranges, watch
 from tests.contract.test_http_watch import watching
 from tests.contract.test_write_options import write
 

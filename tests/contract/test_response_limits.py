@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
+from raftkv.api.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
+from raftkv.api.wire.body import Body
+from raftkv.api.wire.problems import rejection
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import GetRange, Put
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.raft.messages import ForwardRejected
 from raftkv.raft.requests.forwarding import _error_of
-from raftkv.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
-from raftkv.wire.body import Body
-from raftkv.wire.problems import rejection
 from tests.contract.conftest import Node
 from tests.contract.plain import Reply, multi_get_request
 

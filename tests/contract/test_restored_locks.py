@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from raftkv.api.etcd.api import etcd_api
 from raftkv.config.limits import Limits
-from raftkv.etcd.api import etcd_api
 from raftkv.kv.operations import EndLease, StopRenewals
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Reply

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.encryption import DiskKeys
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, Put
-from raftkv.snapshot import store as store_module
-from raftkv.snapshot.codec import Manifest, chunk_name, manifest_name
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import load_machine, verify
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.snapshot import store as store_module
+from raftkv.storage.snapshot.codec import Manifest, chunk_name, manifest_name
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine, verify
 from tests.unit.snapshot_samples import dump, publish, random_machine
 
 Reopen = Callable[[], DirectoryStore]

@@ -21,9 +21,9 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
 )
 
 from cluster.local import LocalCluster, find_base_port, get
-from raftkv.api.telemetry.request_log import RequestLog
-from raftkv.api.telemetry.spans import OtlpSpans
-from raftkv.api.telemetry.trace import TraceContext
+from raftkv.api.pipeline.telemetry.request_log import RequestLog
+from raftkv.api.pipeline.telemetry.spans import OtlpSpans
+from raftkv.api.pipeline.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
 from raftkv.net.tls.contexts import system_context
 from tests.contract.conftest import EXTERNAL_URL, Node, start_node

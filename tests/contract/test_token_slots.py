@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkv.api.token_slots import TOKENS_RESERVED
+from raftkv.api.pipeline.token_slots import TOKENS_RESERVED
 from raftkv.config.limits import Limits
 from raftkv.kv.tokens import TOKENS_MAX
 from raftkv.net.tls.credentials import Security

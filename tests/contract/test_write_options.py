@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from raftkv.api import writes
+from raftkv.api.pipeline import writes
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put
 from raftkv.system.clock import deadline_in

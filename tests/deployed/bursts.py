@@ -13,7 +13,7 @@ from random import Random
 
 import grpc
 
-from raftkv.etcd import messages_pb2 as etcd
+from raftkv.api.etcd import messages_pb2 as etcd
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import DeployedCluster
 from tests.support.waiting import HANG_S

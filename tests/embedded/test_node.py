@@ -19,7 +19,7 @@ from raftkv.access.secret import new_token
 from raftkv.client import BadRequest, Client, ClientError, SyncClient, Unavailable
 from raftkv.embedded import ConfigError, Fatal, Node
 from raftkv.errors import IdentityRefused, JournalDamaged, JournalLocked
-from raftkv.journal import disk
+from raftkv.storage.journal import disk
 from tests.embedded.addresses import members, single_node
 from tests.support.certificates import Certificates
 from tests.support.waiting import HANG_S, wait_until

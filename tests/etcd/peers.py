@@ -17,8 +17,8 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from cluster.local import PORTS_PER_NODE, find_base_port
-from raftkv.etcd.messages_pb2 import WatchRequest
-from raftkv.etcd.methods import AUTH, methods
+from raftkv.api.etcd.messages_pb2 import WatchRequest
+from raftkv.api.etcd.methods import AUTH, methods
 from tests.support.waiting import HANG_S
 
 ETCD = shutil.which("etcd")

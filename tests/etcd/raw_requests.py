@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.encoding import field as length_delimited
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.encoding import field as length_delimited
 from tests.etcd.test_beside_etcd import HUGE, PATHS, Requests
 
 NOT_BASE64 = ("{}", "hello world!", "some text", "a", "=", "YQ==YQ==", "b'YQ=='", "/my-app/", "YQ%3D%3D", "ä")

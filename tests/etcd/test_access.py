@@ -12,18 +12,18 @@ from typing import Any
 import pytest
 from grpc.aio import AioRpcError
 
-from raftkv.api.accounting import WATCHES_PER_SLOT
-from raftkv.api.request import Request
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd import probes
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
+from raftkv.api.etcd.services.watch import QUEUED_RESPONSES_MAX, WatchStream
+from raftkv.api.etcd.transport import gateway, grpc
+from raftkv.api.etcd.transport.gateway import VERSIONS
+from raftkv.api.pipeline.accounting import WATCHES_PER_SLOT
+from raftkv.api.pipeline.request import Request
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd import probes
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
-from raftkv.etcd.services.watch import QUEUED_RESPONSES_MAX, WatchStream
-from raftkv.etcd.transport import gateway, grpc
-from raftkv.etcd.transport.gateway import VERSIONS
 from raftkv.kv.operations.put import LeasedPut
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node

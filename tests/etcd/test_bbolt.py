@@ -4,8 +4,8 @@ import struct
 
 import pytest
 
-from raftkv.etcd.snapshot import bbolt
-from raftkv.etcd.snapshot.bbolt import PAGE_BYTES
+from raftkv.api.etcd.snapshot import bbolt
+from raftkv.api.etcd.snapshot.bbolt import PAGE_BYTES
 from tests.etcd.test_snapshot_file import database
 
 LEAF, BRANCH, META = 0x02, 0x01, 0x04

@@ -19,12 +19,12 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from raftkv.access import secret
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import NO_USER
+from raftkv.api.etcd.methods import WATCH, methods
+from raftkv.api.etcd.services.watch import ALL_WATCHES
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import NO_USER
-from raftkv.etcd.methods import WATCH, methods
-from raftkv.etcd.services.watch import ALL_WATCHES
 from tests.contract.conftest import start_node
 from tests.etcd.peers import ETCD, Caller, real_etcd
 from tests.etcd.programs import newest

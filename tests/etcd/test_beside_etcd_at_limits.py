@@ -9,9 +9,9 @@ import pytest
 from google.protobuf.message import Message
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import WATCH
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.methods import WATCH
 from tests.etcd.peers import Caller, etcd_cluster
 from tests.etcd.programs import newest
 from tests.etcd.test_beside_etcd import PATHS, Requests, comparable, line

@@ -9,11 +9,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.access.certificates import Attestations
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.methods import methods
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import methods
 from raftkv.kv.tokens import AuthState, User
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security

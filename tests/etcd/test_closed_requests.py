@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftkv.api.etcd.services import watch as etcd_watch
+from raftkv.api.rest.keyspace import watch
 from raftkv.config.limits import Limits
-from raftkv.etcd.services import watch as etcd_watch
 from raftkv.kv.quotas import TokenQuota
-from raftkv.rest.keyspace import watch
 from raftkv.service import locks
 from tests.contract.plain import request
 from tests.etcd.test_ledger import caller, held, is_accepted, limits, node, team, watch_stream

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import NO_LEADER, Code
+from raftkv.api.etcd.methods import PUT, WATCH
+from raftkv.api.etcd.transport import gateway
+from raftkv.api.etcd.transport.json_mapping import decode
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import NO_LEADER, Code
-from raftkv.etcd.methods import PUT, WATCH
-from raftkv.etcd.transport import gateway
-from raftkv.etcd.transport.json_mapping import decode
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
 from tests.etcd.raw_requests import NOT_BASE64

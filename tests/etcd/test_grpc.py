@@ -11,15 +11,15 @@ import grpc
 import grpc.aio
 import pytest
 
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.encoding import LargeMessage
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.methods import OBSERVE, PUT, RANGE, WATCH, methods
+from raftkv.api.etcd.transport import gateway
+from raftkv.api.wire.grpc import PREFIX, framed, split_messages
 from raftkv.config.limits import Limits
 from raftkv.errors import Compacted
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.encoding import LargeMessage
-from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH, methods
-from raftkv.etcd.transport import gateway
-from raftkv.wire.grpc import PREFIX, framed, split_messages
 from tests.contract.conftest import Node, start_node
 from tests.contract.http2 import Client, grpc_headers
 from tests.etcd.peers import Caller

@@ -5,9 +5,9 @@ from zlib import crc32
 
 import pytest
 
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.services import maintenance
 from raftkv.config.limits import Limits
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.services import maintenance
 from raftkv.kv.operations import Put, Transaction
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node

@@ -7,14 +7,14 @@ from time import monotonic
 import pytest
 from h2.events import DataReceived, TrailersReceived
 
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.encoding import keep_alive_response
+from raftkv.api.etcd.methods import KEEP_ALIVE
+from raftkv.api.wire import grpc
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.encoding import keep_alive_response
-from raftkv.etcd.methods import KEEP_ALIVE
 from raftkv.kv.operations import GrantLease
 from raftkv.system.clock import deadline_in
-from raftkv.wire import grpc
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
 from tests.support.seeds import sample

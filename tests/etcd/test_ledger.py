@@ -14,13 +14,19 @@ import pytest
 from grpc import StatusCode
 from grpc.aio import AioRpcError
 
-from raftkv.api.accounting import COUNTED_OWNERS_MAX, WATCH_BYTES, ClientAccounting, Usage, WatchCharge
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.methods import WATCH
+from raftkv.api.pipeline.accounting import (
+    COUNTED_OWNERS_MAX,
+    WATCH_BYTES,
+    ClientAccounting,
+    Usage,
+    WatchCharge,
+)
 from raftkv.config.limits import MIB, Limits
 from raftkv.errors import Overloaded
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import WATCH
 from raftkv.kv.quotas import TokenQuota
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node

@@ -5,7 +5,7 @@ import gc
 from contextlib import closing
 from functools import partial
 
-from raftkv.etcd.snapshot.file import SnapshotWriter
+from raftkv.api.etcd.snapshot.file import SnapshotWriter
 from raftkv.kv.operations import Put
 from raftkv.service.reads import scans
 from tests.etcd.test_snapshot_file import machine_of

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
+from raftkv.api.etcd import errors
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.conversions import member_id
+from raftkv.api.etcd.methods import CLUSTER, LEASE, methods
 from raftkv.config.limits import Limits
 from raftkv.errors import ChangeInFlight, NotCaughtUp, QuorumAtRisk
-from raftkv.etcd import errors
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.conversions import member_id
-from raftkv.etcd.methods import CLUSTER, LEASE, methods
 from raftkv.model import Member, Membership
 from raftkv.node.status import leadership_of
 from raftkv.raft.membership import Add, Demote, MembershipPlan, Promote, Redirect, Remove, Reserve, Substitute
@@ -231,7 +231,7 @@ def test_a_new_member_knows_its_id_before_its_log_has_the_entry_that_added_it():
 
 
 async def test_an_idle_keepalive_stream_that_requires_a_leader_ends_without_one(node, monkeypatch):
-    monkeypatch.setattr("raftkv.etcd.transport.grpc_streams.RECHECK_S", 0.01)
+    monkeypatch.setattr("raftkv.api.etcd.transport.grpc_streams.RECHECK_S", 0.01)
     node.etcd.require_leader()
     call = node.etcd.stream(f"/{LEASE}/LeaseKeepAlive", pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse)
     async with asyncio.timeout(HANG_S):

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.methods import PUT, RANGE, WATCH
+from raftkv.api.etcd.metrics import API_VERSIONS_MAX, EtcdMetrics
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import PUT, RANGE, WATCH
-from raftkv.etcd.metrics import API_VERSIONS_MAX, EtcdMetrics
 from raftkv.service.resources import Reading
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.etcd import messages_pb2 as etcd
+from raftkv.api.etcd import messages_pb2 as etcd
 from tests.campaigns.network import Network
 from tests.documentation.walk import PATH, Walk
 from tests.etcd.peers import Caller, real_etcd

@@ -10,9 +10,9 @@ from contextlib import aclosing
 
 import pytest
 
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.conversions import compacted
 from raftkv.client import Client, Compacted
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.conversions import compacted
 from raftkv.kv.history.past import Past
 from raftkv.kv.operations import Adopt, BeginTerm, Compact, GrantOwnedLease, LeasedPut, Put
 from raftkv.service.lock_queue import Holders

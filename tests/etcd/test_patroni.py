@@ -10,8 +10,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from raftkv.api.etcd.api import etcd_api
 from raftkv.config.limits import Limits
-from raftkv.etcd.api import etcd_api
 from tests.campaigns import failover
 from tests.campaigns.failover import Commit, check_commits
 from tests.campaigns.network import Network

@@ -23,9 +23,9 @@ from google.protobuf.json_format import MessageToJson, ParseDict
 from google.protobuf.message import Message
 
 from raftkv.access import secret
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
 from tests.contract.conftest import start_node
 from tests.etcd.peers import ETCD, real_etcd
 from tests.etcd.programs import newest

@@ -12,13 +12,13 @@ from tempfile import TemporaryDirectory
 import pytest
 from google.protobuf.message import Message
 
-from raftkv.api import reader, time_slices
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.methods import WATCH
+from raftkv.api.etcd.services import keys, leases, ranges, transactions
+from raftkv.api.etcd.transport import grpc
+from raftkv.api.pipeline import reader, time_slices
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.methods import WATCH
-from raftkv.etcd.services import keys, leases, ranges, transactions
-from raftkv.etcd.transport import grpc
 from raftkv.service.reads import scans
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller, real_etcd

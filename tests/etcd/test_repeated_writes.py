@@ -13,12 +13,12 @@ import pytest
 from h2.errors import ErrorCodes
 from h2.events import DataReceived, StreamReset
 
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.methods import PUT, RANGE, WATCH
+from raftkv.api.wire.grpc import framed
+from raftkv.api.wire.http2 import frames
 from raftkv.config.limits import Limits
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.methods import PUT, RANGE, WATCH
-from raftkv.wire.grpc import framed
-from raftkv.wire.http2 import frames
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
 from tests.contract.plain import request

@@ -13,15 +13,15 @@ import aiohttp
 import grpc
 import pytest
 
-from raftkv.api import pipeline
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import NO_LEADER, STALE_MEMBER, Code
+from raftkv.api.etcd.methods import OBSERVE, RANGE, WATCH
+from raftkv.api.etcd.services import watch
+from raftkv.api.etcd.transport import grpc_streams
+from raftkv.api.pipeline import pipeline
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import NO_LEADER, STALE_MEMBER, Code
-from raftkv.etcd.methods import OBSERVE, RANGE, WATCH
-from raftkv.etcd.services import watch
-from raftkv.etcd.transport import grpc_streams
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node

@@ -17,23 +17,23 @@ from hypothesis import strategies as st
 
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
+from raftkv.api.etcd import encoding
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.conversions import key_value
+from raftkv.api.etcd.snapshot import bbolt, revision_order
+from raftkv.api.etcd.snapshot import file as snapshot_file
+from raftkv.api.etcd.snapshot.file import SnapshotWriter
+from raftkv.backup.tiered.resolver import Resolver
 from raftkv.errors import ConfigError
-from raftkv.etcd import encoding
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.conversions import key_value
-from raftkv.etcd.snapshot import bbolt, revision_order
-from raftkv.etcd.snapshot import file as snapshot_file
-from raftkv.etcd.snapshot.file import SnapshotWriter
 from raftkv.kv import record
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put, Transaction, users
 from raftkv.kv.tokens import User
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.peers.identity import load_or_create
+from raftkv.node.peers.identity import load_or_create
 from raftkv.server.main import serve
 from raftkv.system.etcd_directory import reject_unrestored
-from raftkv.tiered.resolver import Resolver
 from tests.etcd.peers import Caller, real_etcd
 from tests.support.seeds import sample
 

@@ -11,11 +11,11 @@ from click.testing import CliRunner
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.access import secret
-from raftkv.etcd import errors
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.errors import Code
-from raftkv.etcd.snapshot import bbolt, stored_auth
-from raftkv.etcd.snapshot import file as snapshot_file
+from raftkv.api.etcd import errors
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.errors import Code
+from raftkv.api.etcd.snapshot import bbolt, stored_auth
+from raftkv.api.etcd.snapshot import file as snapshot_file
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import SetRole, users
 from raftkv.kv.tokens import PERMISSIONS_MAX, TOKENS_MAX, Grant, Permission, Role, User

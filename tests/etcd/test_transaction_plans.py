@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.api.request import Write
+from raftkv.api.etcd.messages_pb2 import TxnRequest
+from raftkv.api.etcd.services import transactions
+from raftkv.api.pipeline.request import Write
 from raftkv.config.limits import Limits
-from raftkv.etcd.messages_pb2 import TxnRequest
-from raftkv.etcd.services import transactions
 
 pytestmark = pytest.mark.interpreted
 

@@ -13,16 +13,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.access.caller import ANYONE
-from raftkv.api.accounting import WatchCharge
-from raftkv.api.reader import WatchedRange
+from raftkv.api.etcd import encoding
+from raftkv.api.etcd import messages_pb2 as etcd
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.conversions import key_value
+from raftkv.api.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Code, grpc_status
+from raftkv.api.etcd.services import watch
+from raftkv.api.pipeline.accounting import WatchCharge
+from raftkv.api.pipeline.reader import WatchedRange
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
-from raftkv.etcd import encoding
-from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.conversions import key_value
-from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Code, grpc_status
-from raftkv.etcd.services import watch
 from raftkv.kv import record
 from raftkv.kv.history.changes import DELETED
 from raftkv.kv.history.history import Change

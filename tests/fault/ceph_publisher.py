@@ -12,7 +12,7 @@ from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.expiry.pruning import prune
 from raftkv.backup.expiry.retention import Newest
 from raftkv.errors import StoreFenced
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.unit.backup_samples import open_snapshots
 
 

@@ -17,12 +17,12 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from raftkv.encryption import DiskKeys
 from raftkv.errors import JournalFailed
-from raftkv.journal.batch import Batch
-from raftkv.journal.disk import Disk, OsDisk
-from raftkv.journal.kernel_sync import KernelSync
-from raftkv.journal.wal import Wal
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.journal.batch import Batch
+from raftkv.storage.journal.disk import Disk, OsDisk
+from raftkv.storage.journal.kernel_sync import KernelSync
+from raftkv.storage.journal.wal import Wal
 
 SEGMENT_BYTES = 8192
 THREAD_EVERY = 3  # Every third group commit uses a thread, even if the kernel could sync.

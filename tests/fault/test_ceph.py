@@ -33,10 +33,10 @@ from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import ConfigError, StoreUnavailable
-from raftkv.snapshot import store as store_module
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import verify
+from raftkv.storage.snapshot import store as store_module
+from raftkv.storage.snapshot.codec import Manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import verify
 from tests.cluster.store_site import SMALL_QUOTA, Site
 from tests.support.ceph import Ceph
 from tests.support.waiting import wait_until
@@ -412,9 +412,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.kv.image import MachineState, Page, Section
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import check
-from raftkv.snapshot.store import SnapshotWriter
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import check
+from raftkv.storage.snapshot.store import SnapshotWriter
 from tests.unit.backup_samples import open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP
 

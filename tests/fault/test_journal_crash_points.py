@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from raftkv.errors import DiskFull, JournalDamaged, JournalFailed
-from raftkv.journal.wal import Wal
-from raftkv.journal.writer import Writer
 from raftkv.node.startup import sync
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.journal.writer import Writer
 from tests.fault.journal_workload import NOTHING_YET, SEGMENT_BYTES, State, open_wal, run, state_of
 from tests.sim.disk import Crash, MemoryDisk, sync_at_once
 from tests.support.seeds import sample, seeds
@@ -115,7 +115,7 @@ def test_a_crash_at_every_operation_of_recovery_loses_nothing_acknowledged(power
 
 @pytest.mark.parametrize("stop", [MemoryDisk.power_cut, MemoryDisk.kill])
 def test_a_crash_during_a_copy_of_several_frames_keeps_the_log_and_the_vote(stop, monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.journal.opening.IMAGE_FRAME_BYTES", 3000)
+    monkeypatch.setattr("raftkv.storage.journal.opening.IMAGE_FRAME_BYTES", 3000)
     original, entries = MemoryDisk(random.Random(1)), [(b"x" * 1500, index, 2) for index in range(5, 10)]
     wal = open_wal(original)
     wal.set_hard_state(3, "n2")

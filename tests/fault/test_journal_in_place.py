@@ -9,12 +9,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import DiskFull, JournalFailed
-from raftkv.journal.batch import Batch
-from raftkv.journal.wal import Wal
-from raftkv.journal.writer import Writer
 from raftkv.node.startup import sync
+from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.storage.journal.batch import Batch
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.journal.writer import Writer
 from tests.fault.journal_workload import KEYS, SEGMENT_BYTES, stage_random_record, state_of
 from tests.sim.disk import Crash, MemoryDisk
 from tests.sim.invariants import Durable, Invariants

@@ -18,7 +18,7 @@ from random import Random
 
 import pytest
 
-from raftkv.journal.disk import OsDisk
+from raftkv.storage.journal.disk import OsDisk
 from tests.fault.journal_workload import NOTHING_YET, SEGMENT_BYTES, State, open_wal, run, state_of
 from tests.sim.disk import MemoryDisk
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.journal.kernel_sync import KernelSync
+from raftkv.storage.journal.kernel_sync import KernelSync
 from tests.fault.journal_workload import Loop
 
 PAGE = bytes(4096)

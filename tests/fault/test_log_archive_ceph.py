@@ -10,7 +10,7 @@ from typing import Any
 from cluster.local import LocalCluster, find_base_port
 from raftkv.backup.buckets.rados import RadosBucket
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.recovery import Target, recover
+from raftkv.backup.reading.recovery import Target, recover
 from raftkv.client import SyncClient
 from tests.cluster.test_values_in_store import check_crash_and_restore
 from tests.support.ceph import Ceph

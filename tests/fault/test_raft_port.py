@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from raftkv.model import Member
-from raftkv.peers.transport import Limits
+from raftkv.node.peers.transport import Limits
 from raftkv.raft import messages
 from raftkv.raft.messages import Echo
 from tests.unit.raft_port import LOOPS, BarePeer, Node, connected, introduce, run, until

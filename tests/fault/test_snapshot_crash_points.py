@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from raftkv.encryption import DiskKeys
 from raftkv.kv.machine import Machine
-from raftkv.snapshot import store as store_module
-from raftkv.snapshot.codec import Manifest, manifest_name
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import load_machine
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.snapshot import store as store_module
+from raftkv.storage.snapshot.codec import Manifest, manifest_name
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine
 from tests.sim.disk import Crash, MemoryDisk
 from tests.support.seeds import sample
 from tests.unit.snapshot_samples import dump, publish, random_machine

@@ -13,8 +13,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from raftkv.api.http.app import ApiServer
 from raftkv.config.limits import Limits
-from raftkv.http.app import ApiServer
 from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
 from tests.contract.local import LocalConsensus

@@ -21,25 +21,33 @@ from pathlib import Path
 import msgspec
 import zstandard
 
+from raftkv.api.rest.keyspace.batch_lines import Line, parse_line, parse_lines
+from raftkv.api.rest.keyspace.transaction_body import parse_transaction
 from raftkv.backup.layout import catalogue, ranges
 from raftkv.config.limits import Limits
 from raftkv.errors import ConfigError, Fatal, JournalDamaged, RaftkvError, SnapshotDamaged
-from raftkv.journal import record
-from raftkv.journal.frame import encode_frame
-from raftkv.journal.recovery import recover
-from raftkv.journal.segment_header import SegmentHeader, decode_header, encode_header, segment_name
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.image import MachineState, Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.model import Member
-from raftkv.peers import forming, handshake, identity
-from raftkv.peers.frames import FrameError, Opener, Sealer
-from raftkv.peers.handshake import Acceptor, Dialer, Established, HandshakeFailed, HelloReply, Rejected, Send
+from raftkv.node.peers import forming, handshake, identity
+from raftkv.node.peers.frames import FrameError, Opener, Sealer
+from raftkv.node.peers.handshake import (
+    Acceptor,
+    Dialer,
+    Established,
+    HandshakeFailed,
+    HelloReply,
+    Rejected,
+    Send,
+)
 from raftkv.raft import membership, messages
-from raftkv.rest.keyspace.batch_lines import Line, parse_line, parse_lines
-from raftkv.rest.keyspace.transaction_body import parse_transaction
-from raftkv.snapshot import codec
-from raftkv.snapshot.codec import Chunk
+from raftkv.storage.journal import record
+from raftkv.storage.journal.frame import encode_frame
+from raftkv.storage.journal.recovery import recover
+from raftkv.storage.journal.segment_header import SegmentHeader, decode_header, encode_header, segment_name
+from raftkv.storage.snapshot import codec
+from raftkv.storage.snapshot.codec import Chunk
 from tests.fuzz import http
 from tests.golden.test_state_formats import (
     COMMANDS,
@@ -48,7 +56,7 @@ from tests.golden.test_state_formats import (
     machine_with_tokens,
     sample_machine,
 )
-from tests.unit.peers.test_handshake import acceptor, admission_state, dialer
+from tests.unit.node.peers.test_handshake import acceptor, admission_state, dialer
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, dump, pages_of
 
 GOLDEN = Path(__file__).parents[1] / "golden"

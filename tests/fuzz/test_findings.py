@@ -15,7 +15,7 @@ from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.image import MachineState, Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
-from raftkv.snapshot.codec import decode_manifest
+from raftkv.storage.snapshot.codec import decode_manifest
 
 MANIFEST = next((Path(__file__).parents[1] / "golden" / "snapshot_1").glob("*.manifest")).read_bytes()
 NOT_UTF8, DEEP = b'"\x82"', b"[" * 500_000  # From Python 3.14 on, only the stack limits the depth.

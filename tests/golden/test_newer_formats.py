@@ -13,6 +13,15 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from raftkv.journal.frame import encode_frame
+from raftkv.journal.recovery import recover
+from raftkv.journal.segment_header import SegmentHeader, encode_header, segment_name
+from raftkv.journal.wal import Wal
+from raftkv.peers import admission, identity
+from raftkv.peers.admission import admit
+from raftkv.peers.handshake import HandshakeFailed
+from raftkv.snapshot.codec import decode_manifest
+from raftkv.snapshot.directory import DirectoryStore
 
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket
@@ -20,22 +29,13 @@ from raftkv.backup.layout import ranges
 from raftkv.backup.layout.documents import encode
 from raftkv.backup.layout.store import BackupStore, StoreRecord
 from raftkv.errors import RaftkvError, ReleaseTooOld
-from raftkv.journal.frame import encode_frame
-from raftkv.journal.recovery import recover
-from raftkv.journal.segment_header import SegmentHeader, encode_header, segment_name
-from raftkv.journal.wal import Wal
 from raftkv.kv.command import decode_entry
 from raftkv.node import startup
-from raftkv.peers import admission, identity
-from raftkv.peers.admission import admit
-from raftkv.peers.handshake import HandshakeFailed
 from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
-from raftkv.snapshot.codec import decode_manifest
-from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import MemoryDisk
-from tests.unit.journal.test_journal_golden import GOLDEN as JOURNAL
-from tests.unit.peers.test_handshake import MEMBERSHIP, acceptor, admission_state
+from tests.unit.node.peers.test_handshake import MEMBERSHIP, acceptor, admission_state
+from tests.unit.storage.journal.test_journal_golden import GOLDEN as JOURNAL
 
 HERE = Path(__file__).parent
 REMEDY = "start the release that wrote it, or a newer one"

@@ -13,16 +13,16 @@ from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from raftkv.api.routes import ROUTES
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.methods import OBSERVE, WATCH, methods
-from raftkv.etcd.transport.gateway import VERSIONS
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.methods import OBSERVE, WATCH, methods
+from raftkv.api.etcd.transport.gateway import VERSIONS
+from raftkv.api.pipeline.routes import ROUTES
+from raftkv.api.rest.keyspace.ranges import ListedRange
 from raftkv.kv.glob import Glob
 from raftkv.kv.machine import Machine
 from raftkv.kv.prefixes import beginning, prefix_end
 from raftkv.model import Item
-from raftkv.rest.keyspace.ranges import ListedRange
 from raftkv.service.lock_queue import claims
 from tests.isolation.teams import FOREIGN_LEASES, KEYS, NAMES, OWN_LEASES, TTL_MS, Team, value_of
 

@@ -21,13 +21,13 @@ import grpc.aio
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from raftkv.access.audit import Audit
-from raftkv.api.authorization import authorize_forwarded
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.api import etcd_api
+from raftkv.api.etcd.errors import HTTP_STATUS, Code
+from raftkv.api.etcd.methods import OBSERVE, WATCH
+from raftkv.api.pipeline.authorization import authorize_forwarded
 from raftkv.config.limits import Limits
 from raftkv.errors import Draining
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.api import etcd_api
-from raftkv.etcd.errors import HTTP_STATUS, Code
-from raftkv.etcd.methods import OBSERVE, WATCH
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.operations import (
     Command,

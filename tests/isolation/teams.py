@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import cycle
 from random import Random
 
-from raftkv.api.time_slices import RANGE_KEYS_LONG
+from raftkv.api.pipeline.time_slices import RANGE_KEYS_LONG
 from raftkv.kv.operations import Command, Delete, GrantLease, LeasedPut, Put, Transaction
 from raftkv.kv.queues import JobKeys, number_of
 from raftkv.kv.tokens import Permission

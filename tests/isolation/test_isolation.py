@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.api import leases, reader, router
-from raftkv.api.reader import Reader
+from raftkv.api.pipeline import leases, reader, router
+from raftkv.api.pipeline.reader import Reader
 from raftkv.kv.operations import Put
 from raftkv.kv.prefixes import prefix_end
 from tests.isolation.calls import ADMINISTRATIVE, SERVED, WITHOUT_ARGUMENTS, Generator

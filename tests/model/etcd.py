@@ -13,8 +13,8 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict, ParseDict
 from msgspec.json import decode, encode
 
-from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.errors import STALE_MEMBER
+from raftkv.api.etcd import messages_pb2 as pb
+from raftkv.api.etcd.errors import STALE_MEMBER
 from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model import store
 from tests.model.grpc import Channel, GrpcError, Stream

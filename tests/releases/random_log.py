@@ -21,7 +21,7 @@ from raftkv.kv import table
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.get import Order
 from raftkv.kv.operations.operation import ALL_KEYS
-from raftkv.snapshot.codec import decode_pages, encode_page
+from raftkv.storage.snapshot.codec import decode_pages, encode_page
 
 ENTRIES = 80
 LEASES = (1, 2)

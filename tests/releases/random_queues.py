@@ -12,7 +12,7 @@ from raftkv.kv import table
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import queues
 from raftkv.kv.queues import number_of
-from raftkv.snapshot.codec import encode_page
+from raftkv.storage.snapshot.codec import encode_page
 
 SEEDS, ENTRIES = 15, 300
 FOLDERS = (b"jobs", b"jobs", b"dead", b"taken", b"attempts")

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.restore.recovery import History, Target
-from raftkv.backup_repair.check import Check
-from raftkv.backup_restore.restore import open_store
+from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.repair.check import Check
 from raftkv.config.secrets import read_backup_keys
+from raftkv.restore.restore import open_store
 from tests.releases import test_stored_data, test_stored_values
 from tests.releases.test_stored_data import extract, raftkv
 

@@ -1,4 +1,5 @@
-"""An in-memory `raftkv.journal.disk.Disk` with worst-case crash behavior, driven by one `random.Random`.
+"""An in-memory `raftkv.storage.journal.disk.Disk` with worst-case crash behavior, driven by one
+`random.Random`.
 
 Reads see the page cache. A power cut has these effects:
 

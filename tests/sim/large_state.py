@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from unittest import mock
 
-from raftkv.journal.reader import Reader
 from raftkv.raft.applier import Applier
 from raftkv.raft.snapshots import receiving
+from raftkv.storage.journal.reader import Reader
 from tests.sim.node import NodeHost, run_node
 from tests.sim.world import Result, World
 

@@ -20,9 +20,8 @@ import msgspec
 
 from raftkv.errors import Fatal, RaftkvError
 from raftkv.model import Identity, Member, Membership
-from raftkv.node.startup import bootstrap
-from raftkv.peers.admission import AdmissionState, Hello, Rejection, check_admission
-from raftkv.peers.forming import (
+from raftkv.node.peers.admission import AdmissionState, Hello, Rejection, check_admission
+from raftkv.node.peers.forming import (
     Action,
     Control,
     Formed,
@@ -32,12 +31,13 @@ from raftkv.peers.forming import (
     decode_control,
     encode_control,
 )
-from raftkv.peers.handshake import Rejected as DoorShut
-from raftkv.peers.known_members import KnownMembers
+from raftkv.node.peers.handshake import Rejected as DoorShut
+from raftkv.node.peers.known_members import KnownMembers
+from raftkv.node.startup import bootstrap
 from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
 from raftkv.raft.snapshots.retention import LogPoint
-from raftkv.snapshot.codec import Manifest
+from raftkv.storage.snapshot.codec import Manifest
 from tests.sim.client import Rejected, Request, Respond
 from tests.sim.disk import MemoryDisk
 from tests.sim.invariants import Entry, Violation

@@ -24,14 +24,14 @@ from unittest import mock
 from pysyncobj import SyncObj
 
 from raftkv.backup.expiry import retention
-from raftkv.journal import scan, wal, writer
 from raftkv.kv import machine
 from raftkv.node import startup
-from raftkv.peers import admission, forming, known_members
+from raftkv.node.peers import admission, forming, known_members
 from raftkv.raft import engine, journal_syncs, membership_changes
 from raftkv.raft.core import core, election, follower, guards, quorum, replication
 from raftkv.raft.requests import proposals, read_index
 from raftkv.raft.snapshots import compaction, receiving
+from raftkv.storage.journal import scan, wal, writer
 from raftkv.system.build import BUILD
 
 

@@ -21,7 +21,7 @@ from unittest import mock
 
 import msgspec
 
-from raftkv.backup.restore.recovery import Recovered
+from raftkv.backup.reading.recovery import Recovered
 from raftkv.errors import RaftkvError
 from raftkv.kv import command, operations
 from raftkv.kv.machine import Machine

@@ -11,13 +11,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.errors import Fatal, RaftkvError
-from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.levels import FIRST_LEVEL
 from raftkv.model import Applied, Identity, Member, Membership
+from raftkv.node.peers.admission import AdmissionState, Hello, Rejection, check_admission
 from raftkv.node.startup import bootstrap, open_state
-from raftkv.peers.admission import AdmissionState, Hello, Rejection, check_admission
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
@@ -25,7 +24,8 @@ from raftkv.raft.membership import Add, Bind, Remove
 from raftkv.raft.messages import Message
 from raftkv.raft.ports import Hooks
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.sim.disk import MemoryDisk
 from tests.sim.scheduler import Owner, Scheduler
 from tests.stories.transcript import Transcript

@@ -26,7 +26,7 @@ from raftkv.raft.messages import (
     StateHash,
     VoteReply,
 )
-from raftkv.snapshot.codec import decode_manifest
+from raftkv.storage.snapshot.codec import decode_manifest
 
 
 @dataclass(slots=True)

@@ -16,14 +16,14 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
 from raftkv.backup.layout.uploads import Upload
-from raftkv.backup.restore.recovery import Recovered, Target, recover
-from raftkv.backup.restore.replay import apply_entry
+from raftkv.backup.reading.recovery import Recovered, Target, recover
+from raftkv.backup.reading.replay import apply_entry
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Increment, Put
 from raftkv.model import BOOTSTRAP_INDEX
-from raftkv.snapshot.codec import Manifest, snapshot_id
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.codec import Manifest, snapshot_id
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
 from tests.unit.snapshot_samples import CLUSTER, dump, publish
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-LOGGERS = ("raftkv.raft", "raftkv.snapshot", "raftkv.peers")
+LOGGERS = ("raftkv.raft", "raftkv.snapshot", "raftkv.node.peers")
 
 
 class _EventChecker(logging.Handler):

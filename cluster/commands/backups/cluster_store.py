@@ -21,7 +21,7 @@ from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import exit_on_error
 from cluster.commands.wording import warn
 from cluster.local.backup_settings import local_store_variables
-from raftkv.backup.restore.recovery import Target
+from raftkv.backup.reading.recovery import Target
 from raftkv.client import ClientError, SyncClient
 from raftkv.errors import StoreUnavailable, without_credentials
 

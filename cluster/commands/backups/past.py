@@ -39,16 +39,16 @@ from cluster.commands.output import (
     print_text,
     value_cell,
 )
-from raftkv.backup.restore.changes import Changed, Changes
-from raftkv.backup.restore.moments import NotRestorable, text_of
-from raftkv.backup.restore.recovery import History, Recovered, Target, choose_cluster, read_history
-from raftkv.backup.restore.replay import Reporter
-from raftkv.backup_restore.progress import ProgressBar
-from raftkv.backup_restore.values import with_value
+from raftkv.api.wire.responses import encode_json, envelope
+from raftkv.backup.reading.changes import Changed, Changes
+from raftkv.backup.reading.moments import NotRestorable, text_of
+from raftkv.backup.reading.recovery import History, Recovered, Target, choose_cluster, read_history
+from raftkv.backup.reading.replay import Reporter
+from raftkv.backup.tiered.objects import Objects
 from raftkv.client.encoding import key_text
 from raftkv.model import Item, key_fields
-from raftkv.tiered.objects import Objects
-from raftkv.wire.responses import encode_json, envelope
+from raftkv.restore.progress import ProgressBar
+from raftkv.restore.values import with_value
 
 
 def _bar() -> ProgressBar:

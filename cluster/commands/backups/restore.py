@@ -1,6 +1,6 @@
 """`raftkv backup restore`: creates a new cluster from a backup store.
 
-`raftkv/backup_restore/restore.py` does the work. This module decides which data directories are written:
+`raftkv/restore/restore.py` does the work. This module decides which data directories are written:
 
     --member …                one for each member, in DATA_DIR/NAME
     --member … --only NAME    DATA_DIR itself; the other members are restored on their own machines
@@ -43,16 +43,16 @@ from cluster.local.data_directory import (
     resolve_settings,
     warn_if_auth_is_undecided,
 )
-from raftkv.backup.restore.recovery import Target
-from raftkv.backup_restore.locations import new_store_url
-from raftkv.backup_restore.restore import NewCluster, needs_auth_flag, restore_from
-from raftkv.backup_restore.source_check import LossPolicy
-from raftkv.backup_restore.values import Destination, has_values
+from raftkv.backup.reading.recovery import Target
 from raftkv.config.load import Config, load
 from raftkv.kv.machine import Machine
 from raftkv.model import Member
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.restore import Revisions
+from raftkv.restore.locations import new_store_url
+from raftkv.restore.restore import NewCluster, needs_auth_flag, restore_from
+from raftkv.restore.source_check import LossPolicy
+from raftkv.restore.values import Destination, has_values
 
 CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 

@@ -26,16 +26,16 @@ from cluster.commands.output import output_option
 from cluster.commands.progress import Progress
 from cluster.commands.wording import WARNING_PREFIX
 from raftkv.backup.layout.lineage import original_of
-from raftkv.backup.restore.recovery import Target
-from raftkv.backup_restore.values import with_value
+from raftkv.backup.reading.recovery import Target
+from raftkv.backup.tiered.copying import read_pieces
+from raftkv.backup.tiered.objects import PART_BYTES, Objects
 from raftkv.client import Client, ClientError, NotFound, StreamCut
 from raftkv.client.encoding import key_text
 from raftkv.errors import ValueLost
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key
 from raftkv.model import Item
-from raftkv.tiered.copying import read_pieces
-from raftkv.tiered.objects import PART_BYTES, Objects
+from raftkv.restore.values import with_value
 
 
 @click.command(

@@ -30,12 +30,9 @@ from cluster.commands.exit_codes import (
 )
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.moments import NotRestorable
-from raftkv.backup.restore.recovery import LATEST, Target, choose_cluster
-from raftkv.backup_restore.locations import local_path, store_url
-from raftkv.backup_restore.restore import open_store
+from raftkv.backup.reading.moments import NotRestorable
+from raftkv.backup.reading.recovery import LATEST, Target, choose_cluster
 from raftkv.config.secrets import read_backup_keys
-from raftkv.encryption import DiskKeys
 from raftkv.errors import (
     BadRequest,
     ConfigError,
@@ -44,7 +41,10 @@ from raftkv.errors import (
     SnapshotMissing,
     StoreUnavailable,
 )
-from raftkv.snapshot.codec import cluster_of
+from raftkv.restore.locations import local_path, store_url
+from raftkv.restore.restore import open_store
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.snapshot.codec import cluster_of
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 

@@ -28,9 +28,9 @@ from cluster.diagnosis.machine_checks import machine_checks
 from cluster.diagnosis.store_checks import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.buckets.urls import open_bucket
-from raftkv.backup_restore.locations import store_url
 from raftkv.client import Client, ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
+from raftkv.restore.locations import store_url
 from raftkv.system.phrases import byte_size, phrase
 
 NODE_SECONDS = 5.0  # the timeout for each node

@@ -1,6 +1,6 @@
 """`raftkv journal`: inspects a stopped node's journal. It is read-only, and never prints values.
 
-`raftkv/journal/inspect.py` reads the journal, and this module only formats its report.
+`raftkv/storage/journal/inspect.py` reads the journal, and this module only formats its report.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import click
 
 from cluster.commands.backups.store_options import backup_key_option, backup_keys
 from cluster.commands.output import output_option
-from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
-from raftkv.journal.inspect import FrameReport, Inspection, RecordReport, SegmentReport, inspect
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.journal.inspect import FrameReport, Inspection, RecordReport, SegmentReport, inspect
 
 _RecordFields = dict[str, int | str | None]
 

@@ -35,13 +35,13 @@ from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, Progress
 from cluster.commands.wording import readable, warn
 from cluster.formats.records import Damaged, FormatError, Record, Warn
+from raftkv.api.wire.headers import media_type
 from raftkv.client import ClientError, StreamCut
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.errors import ValueLost
 from raftkv.kv.record import Key
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference
 from raftkv.system.phrases import counted, phrase
-from raftkv.wire.headers import media_type
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source

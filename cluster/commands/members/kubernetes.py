@@ -21,9 +21,9 @@ from cluster.commands.group import Group
 from cluster.kubernetes.kubectl import Kubectl
 from cluster.kubernetes.plan import RecoveryError, RecoveryPlan, Rejected, Request, Situation, make_plan
 from cluster.kubernetes.procedure import Procedure
-from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import LATEST, Target
-from raftkv.backup_restore.later_writes import location_of
+from raftkv.backup.reading.moments import text_of
+from raftkv.backup.reading.recovery import LATEST, Target
+from raftkv.restore.later_writes import location_of
 
 
 class _RevisionOrCluster(Number):

@@ -6,7 +6,7 @@ last entries were committed.
 
 Members of the old cluster stop when they reach the new one, so the command first checks that the majority is
 really lost. If the old cluster still serves, the result is only a copy, which leaves the old one running. The
-disk is also compared with the running members and the backups (`raftkv/backup_restore/later_writes.py`).
+disk is also compared with the running members and the backups (`raftkv/restore/later_writes.py`).
 
 `raftkv cluster abandon` lets an old member start again after an unwanted recovery or restore has stopped it.
 """
@@ -42,25 +42,25 @@ from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option, members_from_environment
 from cluster.commands.wording import WARNING_PREFIX, findings_only_option, instruct, report, warn
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
-from raftkv.backup.restore.moments import text_of
-from raftkv.backup_restore import later_writes
-from raftkv.backup_restore.locations import new_store_url
-from raftkv.backup_restore.progress import ProgressBar
-from raftkv.backup_restore.restore import open_store
-from raftkv.backup_restore.survivors import count_survivors
-from raftkv.backup_restore.values import Destination, copy_to_cluster, has_values
-from raftkv.encryption import DiskKeys
+from raftkv.backup.reading.moments import text_of
+from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import BadRequest, ClusterReplaced, Fatal
 from raftkv.model import Member
 from raftkv.node.copies import Original
 from raftkv.node.in_place import locked, old_data_in, set_aside
+from raftkv.node.peers.identity import name_in
 from raftkv.node.restore import choose_revisions, require_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.node.succession import forget_verdict, generate_recovered_id, load_verdict, read_verdict
-from raftkv.peers.identity import name_in
 from raftkv.raft.core.quorum import majority
+from raftkv.restore import later_writes
+from raftkv.restore.locations import new_store_url
+from raftkv.restore.progress import ProgressBar
+from raftkv.restore.restore import open_store
+from raftkv.restore.survivors import count_survivors
+from raftkv.restore.values import Destination, copy_to_cluster, has_values
+from raftkv.storage.encryption import DiskKeys
 from raftkv.system.phrases import counted, inflected, phrase
-from raftkv.tiered.objects import Objects
 
 _WARNING = """\
 Recovery loses any data that was stored only on the lost disks: the newest acknowledged writes may be missing,

@@ -54,10 +54,10 @@ from cluster.local.supervisor import (
     end_of_log,
     report,
 )
-from raftkv.backup_restore.locations import new_store_url
 from raftkv.config.secrets import read_backup_keys
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_credentials
+from raftkv.restore.locations import new_store_url
 from raftkv.system.etcd_directory import reject_etcd_directory
 from raftkv.system.text_files import name_of
 
@@ -378,7 +378,7 @@ def _warn_of_wrong_key(backups: BackupSettings) -> bool:
     directory is checked, because an unreachable store would delay the start."""
     if not (backups.key_file and backups.url.startswith("file:")):
         return False
-    from raftkv.backup_restore.restore import open_store  # slow to import
+    from raftkv.restore.restore import open_store  # slow to import
 
     try:
         with open_store(backups.url, read_backup_keys(Path(backups.key_file), {})[0]) as store:
@@ -472,10 +472,10 @@ def _restore(
     `store`. Returns whether the backup has tokens that only `--auth` enforces."""
     # Imported here, because most runs restore nothing.
     from cluster.commands.backups.store_options import exit_on_raftkv_error
-    from raftkv.backup.restore.recovery import Target
-    from raftkv.backup_restore.restore import NewCluster, needs_auth_flag, restore_from
-    from raftkv.backup_restore.values import Destination
-    from raftkv.encryption import DiskKeys
+    from raftkv.backup.reading.recovery import Target
+    from raftkv.restore.restore import NewCluster, needs_auth_flag, restore_from
+    from raftkv.restore.values import Destination
+    from raftkv.storage.encryption import DiskKeys
 
     with exit_on_raftkv_error():
         keys, _ = read_backup_keys(key_file, os.environ)  # the nodes log the warnings

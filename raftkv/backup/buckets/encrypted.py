@@ -1,8 +1,8 @@
 """An encrypting wrapper around a `Bucket`, for untrusted stores.
 
 Without a key, objects can't be read or modified undetected. Each is a file in the format of
-`raftkv/encryption.py`. Names and sizes are not hidden, and the store can still delete an object or serve an
-older version. `docs/reference/security.md` explains what that means for a restore.
+`raftkv/storage/encryption.py`. Names and sizes are not hidden, and the store can still delete an object or
+serve an older version. `docs/reference/security.md` explains what that means for a restore.
 
 The first key encrypts and any key decrypts, so keys can be rotated while the cluster runs. A store in format
 1 is never encrypted.
@@ -15,7 +15,8 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 from raftkv.backup.buckets.bucket import CHANGES_MAX, Bucket, Register, WrappedBucket
-from raftkv.encryption import (
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.storage.encryption import (
     FILE_HEADER,
     FORMAT,
     MAGIC,
@@ -27,7 +28,6 @@ from raftkv.encryption import (
     key_id,
     key_id_of_file,
 )
-from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 _KEY_SETTINGS: Final = "--backup-key-file FILE or RAFTKV_BACKUP_KEY"
 

@@ -1,4 +1,4 @@
-"""Decides whether a backup still needs a value object (`raftkv/tiered`). No I/O.
+"""Decides whether a backup still needs a value object (`raftkv/backup/tiered`). No I/O.
 
 An object can be referenced from the log entry that makes it live until the entry that retires it. A backup
 needs it if the state after any entry in that interval can be restored:

@@ -33,7 +33,7 @@ from raftkv.backup.layout.documents import checked
 from raftkv.backup.layout.ranges import Head, TimeBounds
 from raftkv.backup.layout.uploads import ChunkLocation, Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
-from raftkv.snapshot.codec import is_snapshot_id, time_of
+from raftkv.storage.snapshot.codec import is_snapshot_id, time_of
 
 LOST_VALUES: Final = "some of its values can't be read; `raftkv backup verify --from URL` lists their keys"
 # How earlier releases describe a snapshot whose format they don't know. See `_without_false_damage`.
@@ -100,7 +100,7 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
     # The damaged value objects, and the details of damage to snapshots and the log. An older release drops
     # this field when it rewrites the catalogue, and the leader's next repair pass
-    # (`backup_repair/replica.py`) fills it again.
+    # (`backup/repair/replica.py`) fills it again.
     findings: tuple[Damage, ...] = ()
     damaged_ms: int = 0  # the Unix time at which new damage was last found, or 0 if none was
     scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time

@@ -2,7 +2,7 @@
 the log. No I/O.
 
 The record is in the catalogue. The status, the alarms and the available restore points all derive from it,
-and the leader's periodic repair pass works through it (`raftkv/backup_repair`).
+and the leader's periodic repair pass works through it (`raftkv/backup/repair`).
 
     suspect ---a read fails---> lost ---another store has it---> no entry
 

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.uploads import Shared, SharedRun, Stage, Upload
 from raftkv.errors import BadRequest, StoreFenced
-from raftkv.snapshot.codec import Chunk
+from raftkv.storage.snapshot.codec import Chunk
 
 GRACE_MS: Final = 3_600_000  # a write that timed out arrives within this time, or never
 ABANDONED_MS: Final = 600_000  # an upload by an unknown publisher counts as abandoned after this

@@ -45,7 +45,7 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     transport.
 
     Flow control is that of asyncio's TLS: the write that fills the socket is accepted whole. Only the writes
-    that queue behind it count as buffered, and can pause the protocol. The HTTP server (`http/http1.py`)
+    that queue behind it count as buffered, and can pause the protocol. The HTTP server (`api/http/http1.py`)
     accounts for the memory of that first write itself.
     """
 

@@ -32,8 +32,8 @@ from pysyncobj.dns_resolver import globalDnsResolver
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from raftkv.journal.record import INDEX, PAYLOAD, TERM, LogEntry
 from raftkv.raft.messages import Entry
+from raftkv.storage.journal.record import INDEX, PAYLOAD, TERM, LogEntry
 
 Role = Literal["follower", "candidate", "leader"]
 ROLES: tuple[Role, ...] = ("follower", "candidate", "leader")  # indexed by PySyncObj's _RAFT_STATE
@@ -48,7 +48,7 @@ _WHOLE_LOG = sys.maxsize  # as the last index that PySyncObj may see
 
 
 class Log(Protocol):
-    """The journal, as `raftkv.journal.wal.Wal` implements it. The core's parts use it too.
+    """The journal, as `raftkv.storage.journal.wal.Wal` implements it. The core's parts use it too.
 
     An *index* numbers the entries. A *position* numbers the changes to the journal, which include votes and
     truncations. A change is visible at once, and durable only after a sync.

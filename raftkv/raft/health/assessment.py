@@ -46,8 +46,8 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     shortages: Sequence[str] = ()  # why it would reject writes that add data
     # The free space on its disk, if that is below the minimum, even briefly.
     low_headroom_bytes: int | None = None
-    # The free disk space that another voter must have for a leadership transfer to help (`disk/stages.py`).
-    # None unless disk space is this node's only shortage.
+    # The free disk space that another voter must have for a leadership transfer to help
+    # (`raft/disk_space/stages.py`). None unless disk space is this node's only shortage.
     successor_headroom_bytes_min: int | None = None
     headroom_bytes: int | None = None  # the free space on its disk, low or not; None if it is not measured
     space_bytes: int | None = None  # while its journal waits for space, what a snapshot could still use

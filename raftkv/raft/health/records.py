@@ -8,7 +8,7 @@ the log, and while its memory runs out. So whatever depends on another member re
     May any one zone fail?                    `critical_zones`
     Is this change of membership safe?        `check_quorum` in `raft/membership.py`
     Who may take over, or become a voter?     `MemberRecord.is_dependable`
-    May the data grow?                        `voter_with_least_memory`, and `disk/peer_headroom.py`
+    May the data grow?                        `voter_with_least_memory`, and `disk_space/peer_headroom.py`
     Is the cluster healthy?                   `verdict.py`
 
 `monitor.py` keeps the records, from the leader's measurements and each member's own reports. No rule

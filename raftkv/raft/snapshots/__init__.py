@@ -1,7 +1,7 @@
 """Keeps the log short, and brings a follower that needs its dropped entries up to date (Raft §7).
 
 These modules decide when to write, send, install and delete a snapshot. Its files are the business of
-`raftkv/snapshot/`, which only executor threads call.
+`raftkv/storage/snapshot/`, which only executor threads call.
 
     compaction.py    when a snapshot is due, and how it is written without blocking the event loop
     retention.py     which entries and which older snapshots may then be dropped

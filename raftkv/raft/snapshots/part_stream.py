@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raftkv.errors import SnapshotMissing
 from raftkv.raft.core.flow_control import LinkWindow
 from raftkv.raft.messages import SnapshotFetch, SnapshotPart
-from raftkv.snapshot.codec import Manifest
+from raftkv.storage.snapshot.codec import Manifest
 
 # Every part but the last of its chunk has this size. All releases agree on it, so requests don't name it.
 PART_BYTES_MAX = 256 << 10

@@ -34,9 +34,9 @@ from raftkv.raft.messages import AT_ONCE, SnapshotInstalled, SnapshotOffer, Snap
 from raftkv.raft.ports import Ports
 from raftkv.raft.snapshots import part_stream
 from raftkv.raft.snapshots.compaction import Compaction
-from raftkv.snapshot.codec import Manifest, decode_manifest
-from raftkv.snapshot.directory import DirectoryReceiver, DirectoryStore
-from raftkv.snapshot.loader import load_machine
+from raftkv.storage.snapshot.codec import Manifest, decode_manifest
+from raftkv.storage.snapshot.directory import DirectoryReceiver, DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine
 
 log = logging.getLogger("raftkv.snapshot")
 

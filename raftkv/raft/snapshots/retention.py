@@ -20,13 +20,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from raftkv.journal.record import PAYLOAD
-from raftkv.journal.wal import Wal
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.raft.core.core import Core
 from raftkv.raft.ports import Hooks, Ports
-from raftkv.snapshot.codec import Manifest, encode_manifest
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.journal.record import PAYLOAD
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.codec import Manifest, encode_manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
 
 LOG_BYTES_MAX = 64 << 20  # the default
 KEPT_SHARE_DIVISOR = 10  # A tenth of the limits stays in memory; see `CompactionLimits`.

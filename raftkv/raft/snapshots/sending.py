@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftkv.errors import SnapshotMissing
-from raftkv.journal.reader import Cursor, EntriesRead
-from raftkv.journal.wal import Wal
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.flow_control import PROBE
 from raftkv.raft.core.pysyncobj_adapter import APPEND_BYTES_MAX
@@ -28,7 +26,9 @@ from raftkv.raft.ports import Ports
 from raftkv.raft.snapshots import part_stream
 from raftkv.raft.snapshots.compaction import Compaction
 from raftkv.raft.snapshots.retention import LocalSnapshots
-from raftkv.snapshot.codec import Manifest, check_chunk
+from raftkv.storage.journal.reader import Cursor, EntriesRead
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.codec import Manifest, check_chunk
 
 log = logging.getLogger("raftkv.snapshot")
 raft_log = logging.getLogger("raftkv.raft")

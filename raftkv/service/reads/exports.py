@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
+from raftkv.backup.tiered.garbage import Holds
 from raftkv.budget import Allocation, Budget, Holder
 from raftkv.errors import Overloaded
 from raftkv.kv.image import Image
 from raftkv.kv.machine import Machine
 from raftkv.kv.table import TableView
-from raftkv.tiered.garbage import Holds
 
 
 class Exports:

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from raftkv.backup.tiered.resolver import Resolver, references
 from raftkv.kv import record
 from raftkv.kv.collector import untracked
 from raftkv.kv.glob import Glob
@@ -31,7 +32,6 @@ from raftkv.kv.table import Table
 from raftkv.model import Applied, Item
 from raftkv.service.reads.past import count_at, table_at
 from raftkv.system.clock import Deadline
-from raftkv.tiered.resolver import Resolver, references
 
 KEYS_PER_STEP: Final = 1_001  # a page of 1,000 keys, and the key that shows whether more follow
 # A page with a glob examines at most this many keys, and bytes of keys.

@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, takewhile
 
+from raftkv.backup.tiered.resolver import Resolver
 from raftkv.errors import (
     CommitTimeout,
     Draining,
@@ -43,7 +44,6 @@ from raftkv.service.writes.admission import Admission, Admitted, size_of
 from raftkv.service.writes.idempotency import keys_of
 from raftkv.service.writes.offloaded import Attempt, OffloadedWrites, Throttle
 from raftkv.system.clock import Deadline, deadline_in
-from raftkv.tiered.resolver import Resolver
 
 # Batched writes share a log entry, which must fit into one message between members.
 ENTRY_BYTES_MAX = 1 << 20

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftkv.backup.tiered import offload
+from raftkv.backup.tiered.resolver import HELD_BYTES_MAX, Resolver
 from raftkv.errors import BadRequest, NotReady, Overloaded, RaftkvError, ValueNotInline
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
@@ -28,8 +30,6 @@ from raftkv.raft.requests.proposals import Done
 from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 from raftkv.system.clock import Deadline, seconds_until
-from raftkv.tiered import offload
-from raftkv.tiered.resolver import HELD_BYTES_MAX, Resolver
 
 DELAY_S: Final = 1.0  # the longest that a response is held back
 

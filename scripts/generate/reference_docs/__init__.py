@@ -20,13 +20,13 @@ import yaml
 
 from cluster.cli import cli
 from cluster.commands.exit_codes import EXIT_CODES_HELP
-from raftkv.api.routes import EVERYWHERE
-from raftkv.api.telemetry.alarms import ALARMS
+from raftkv.api.pipeline.routes import EVERYWHERE
+from raftkv.api.pipeline.telemetry.alarms import ALARMS
+from raftkv.api.rest.openapi import document
+from raftkv.api.rest.openapi.errors import STATUS_BY_CODE
+from raftkv.api.wire.responses import JSON, NDJSON
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
-from raftkv.rest.openapi import document
-from raftkv.rest.openapi.errors import STATUS_BY_CODE
-from raftkv.wire.responses import JSON, NDJSON
 from scripts.generate.reference_docs import curl
 from scripts.generate.reference_docs.client import client_reference
 from scripts.generate.reference_docs.limits import SECTIONS, limit_rows

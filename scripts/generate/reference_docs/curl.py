@@ -12,9 +12,9 @@ import re
 import shlex
 from dataclasses import dataclass
 
-from raftkv.api.routes import BY_QUERY, ROUTES
-from raftkv.rest.openapi.examples import REQUESTS
-from raftkv.rest.openapi.paths import ANY_TYPE
+from raftkv.api.pipeline.routes import BY_QUERY, ROUTES
+from raftkv.api.rest.openapi.examples import REQUESTS
+from raftkv.api.rest.openapi.paths import ANY_TYPE
 
 URL = "http://127.0.0.1:8400"
 ROUTE_BY_OPERATION = {

@@ -6,8 +6,13 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raftkv.api.accounting import WATCHES_PER_SLOT
-from raftkv.api.token_slots import TOKENS_RESERVED
+from raftkv.api.etcd.transport import gateway, grpc
+from raftkv.api.http.app import OPS_CONNECTIONS_MAX
+from raftkv.api.http.http2 import FREE_CALLS_MAX
+from raftkv.api.pipeline.accounting import WATCHES_PER_SLOT
+from raftkv.api.pipeline.token_slots import TOKENS_RESERVED
+from raftkv.api.rest.admin.quotas import HELD_LEASES_MAX
+from raftkv.backup.tiered.resolver import HELD_BYTES_MAX, STREAM_FETCH_S
 from raftkv.client.retry import IN_FLIGHT_MAX
 from raftkv.client.transport import requests
 from raftkv.config.durations import format_duration
@@ -20,15 +25,10 @@ from raftkv.config.limits import (
     TIB,
     Limit,
 )
-from raftkv.etcd.transport import gateway, grpc
-from raftkv.http.app import OPS_CONNECTIONS_MAX
-from raftkv.http.http2 import FREE_CALLS_MAX
 from raftkv.kv import glob, idempotency, leases, long_lived, queue_allowance, quotas, tokens
 from raftkv.kv.history import summaries
 from raftkv.objects.replica import QUEUED_CALLS_MAX
-from raftkv.rest.admin.quotas import HELD_LEASES_MAX
 from raftkv.service.reads.scans import EXAMINED_KEYS_MAX
-from raftkv.tiered.resolver import HELD_BYTES_MAX, STREAM_FETCH_S
 
 ETCD = "After the first write or watch through the etcd API, the default becomes"
 # Details that would make the help of a flag too long.

@@ -10,8 +10,8 @@ from itertools import pairwise
 
 from msgspec import inspect as types
 
+from raftkv.api.rest.schemas.node import ServiceStatus
 from raftkv.raft.status import NodeStatus
-from raftkv.rest.schemas.node import ServiceStatus
 
 Object = types.DataclassType | types.TypedDictType
 

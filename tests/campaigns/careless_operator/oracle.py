@@ -15,9 +15,9 @@ import time
 from collections import defaultdict
 from contextlib import suppress
 
-from raftkv.backup.restore.recovery import Target, recover
-from raftkv.backup_restore.restore import open_store
+from raftkv.backup.reading.recovery import Target, recover
 from raftkv.errors import RaftkvError
+from raftkv.restore.restore import open_store
 from tests.campaigns.careless_operator.plan import NODES
 from tests.model.history import Violation
 from tests.support.waiting import wait_until

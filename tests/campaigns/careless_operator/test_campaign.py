@@ -21,7 +21,7 @@ BUGS = {
     "requested": (0, {'[ -e \\"$decided\\" ]': "false"}, {}),
     "needed": (1, {"RAFTKV_RECOVERING": "UNUSED", "--strict --wait=30s": ""}, {}),
     "one cluster": (2, {}, {"raftkv/node/succession.py": ("_is_superseded(own, serving)", "False")}),
-    "no loss": (4, {}, {"raftkv/backup_restore/later_writes.py": ("log_end_of(backup) <= own.last", "True")}),
+    "no loss": (4, {}, {"raftkv/restore/later_writes.py": ("log_end_of(backup) <= own.last", "True")}),
 }
 
 

@@ -22,11 +22,11 @@ import msgspec
 
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.programs import go_tool
-from raftkv.etcd.conversions import signed
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.wal import Wal
+from raftkv.api.etcd.conversions import signed
 from raftkv.kv import command, operations
 from raftkv.kv.machine import Machine
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.wal import Wal
 
 HERE = Path(__file__).parent
 PROGRAM = HERE.parents[2] / "build" / "etcd-robustness"

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.etcd.services.maintenance import VERSION
+from raftkv.api.etcd.services.maintenance import VERSION
 
 # Later releases of etcd3 are published without their tests.
 PACKAGES = ("etcd3@1.0.2", "mocha@8", "chai@4", "chai-as-promised@7", "chai-subset@1", "sinon@9")

@@ -22,11 +22,11 @@ from pathlib import Path
 from tests.campaigns.mutation.functions import Definition, Function
 
 SOURCES = (
-    *(f"raftkv/{package}/**/*.py" for package in ("raft", "journal", "disk", "peers", "node", "service")),
-    *(f"raftkv/{package}/**/*.py" for package in ("tiered", "backup", "backup_repair", "access")),
+    *(f"raftkv/{package}/**/*.py" for package in ("raft", "storage/journal", "node", "service")),
+    *(f"raftkv/{package}/**/*.py" for package in ("backup", "access")),
     *(f"raftkv/{package}/**/*.py" for package in ("kv", "client", "objects")),
-    "raftkv/etcd/services/auth.py",
-    "raftkv/etcd/snapshot/*.py",
+    "raftkv/api/etcd/services/auth.py",
+    "raftkv/api/etcd/snapshot/*.py",
     "cluster/**/*.py",
 )
 

@@ -4,7 +4,7 @@ with the suffix `.hangs.PID` does. Every interpreter with this directory in PYTH
 import os
 import time
 
-from raftkv.journal.kernel_sync import KernelSync
+from raftkv.storage.journal.kernel_sync import KernelSync
 
 
 def fdatasync(descriptor, real=os.fdatasync):

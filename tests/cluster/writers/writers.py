@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import httpx
 
-from raftkv.etcd import messages_pb2 as etcd
+from raftkv.api.etcd import messages_pb2 as etcd
 
 AUTHORITY = Path(os.environ["SSL_CERT_FILE"])
 CURL_KEYS = 50  # for each process, and so for each connection

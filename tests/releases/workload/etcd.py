@@ -11,7 +11,7 @@ from google.protobuf import text_format
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from raftkv.etcd import messages_pb2 as pb
+from raftkv.api.etcd import messages_pb2 as pb
 from tests.releases.history import MixedCluster
 from tests.releases.workload.observing import describe, steps
 from tests.releases.workload.rest import fetch

@@ -21,11 +21,11 @@ from collections import Counter
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
-from raftkv.http.http1 import Http1Connection
-from raftkv.http.http2 import Http2Connection
-from raftkv.peers.inbound import InboundConnection
-from raftkv.peers.outbound import OutboundConnection
-from raftkv.rest.keyspace.watch import WatchStream
+from raftkv.api.http.http1 import Http1Connection
+from raftkv.api.http.http2 import Http2Connection
+from raftkv.api.rest.keyspace.watch import WatchStream
+from raftkv.node.peers.inbound import InboundConnection
+from raftkv.node.peers.outbound import OutboundConnection
 from tests.campaigns.plain_http import Connection, NoResponse, NotSent
 from tests.model.history import Violation
 from tests.model.protocol import Attempt, address_of

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 
 from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.recovery import History, Target
-from raftkv.backup.restore.replay import apply_entry
+from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.replay import apply_entry
+from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import RaftkvError
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
-from raftkv.tiered.objects import Objects
 from tests.model.history import Violation
 from tests.sim.program.node import Node
 from tests.sim.program.places import Place, with_keys

@@ -11,32 +11,32 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv import budget
-from raftkv.api import scheduler
-from raftkv.backup.restore import restore_plan
+from raftkv.api.etcd.services import keys, ranges, watch
+from raftkv.api.etcd.transport import grpc_streams
+from raftkv.api.http import http1
+from raftkv.api.pipeline import scheduler
+from raftkv.api.rest.keyspace import batch
+from raftkv.api.wire import pause_detector, problems
 from raftkv.backup.shipping import log_shipper
-from raftkv.disk import history_trim
-from raftkv.disk.space import DiskSpace
-from raftkv.etcd.services import keys, ranges, watch
-from raftkv.etcd.transport import grpc_streams
-from raftkv.http import http1
-from raftkv.journal import reserve
+from raftkv.backup.tiered import garbage
 from raftkv.kv.history import history
 from raftkv.kv.operations import transaction
 from raftkv.kv.operations.values import moves
 from raftkv.node import rollback_detection
-from raftkv.peers import inbound, transport
-from raftkv.peers.known_members import Moves
+from raftkv.node.peers import inbound, transport
+from raftkv.node.peers.known_members import Moves
 from raftkv.raft import engine, journal_syncs, membership_changes
 from raftkv.raft.core import guards
+from raftkv.raft.disk_space import history_trim
+from raftkv.raft.disk_space.space import DiskSpace
 from raftkv.raft.health import assessment, monitor, records
 from raftkv.raft.requests import first_commands, forwarding, lease_deadlines, proposals, read_index
 from raftkv.raft.snapshots import compaction
-from raftkv.rest.keyspace import batch
+from raftkv.restore import restore_plan
 from raftkv.service import capacity, locks, watch_feeds, watches
 from raftkv.service.reads import barrier
 from raftkv.service.writes import idempotency
-from raftkv.tiered import garbage
-from raftkv.wire import pause_detector, problems
+from raftkv.storage.journal import reserve
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.shape import Shape

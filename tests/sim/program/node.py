@@ -19,21 +19,21 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from cluster.diagnosis.old_members import Answers
-from raftkv.backup_restore import restore as restoring
 from raftkv.budget import Budget
 from raftkv.config.load import Config
-from raftkv.encryption import DiskKeys
 from raftkv.errors import Fatal
-from raftkv.journal.disk import Disk
-from raftkv.journal.replay import Overflow
-from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import raft_node, startup
+from raftkv.node.peers.identity import load_or_create
 from raftkv.node.raft_node import LoopPorts, RaftNode
-from raftkv.peers.identity import load_or_create
 from raftkv.raft.messages import AppendReply, Message, RequestVote, SnapshotInstalled, VoteReply
+from raftkv.restore import restore as restoring
 from raftkv.server import main as server
 from raftkv.server import wiring
+from raftkv.storage.encryption import DiskKeys
+from raftkv.storage.journal.disk import Disk
+from raftkv.storage.journal.replay import Overflow
+from raftkv.storage.journal.wal import Wal
 from tests.sim.invariants import Entry, RaftState
 from tests.sim.node import ObservedWal, fingerprint
 from tests.sim.program import system, thresholds

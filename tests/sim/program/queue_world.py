@@ -15,6 +15,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
+from raftkv.backup.tiered.offload import Marks
 from raftkv.client import Client, ClientError, Queue
 from raftkv.client.queue_protocol import QueueRequests
 from raftkv.client.responses import BadRequest, Problem
@@ -24,7 +25,6 @@ from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import Item
 from raftkv.service import queue_waiters
-from raftkv.tiered.offload import Marks
 from tests.model.history import Violation
 from tests.model.queue_clients import QUEUE, TTL_S, name_of, produce, work, work_in_loop, work_in_tasks
 from tests.model.queue_history import Event, check_drained, check_idle

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING
 
 from raftkv.backup.buckets.bucket import WrappedBucket
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.moments import Span
-from raftkv.backup.restore.recovery import History, Target
+from raftkv.backup.reading.moments import Span
+from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import RaftkvError, StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
-from raftkv.tiered.objects import Objects
 from tests.model.history import Violation
 from tests.sim.program.places import Place, with_keys
 

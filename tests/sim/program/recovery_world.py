@@ -22,7 +22,7 @@ from unittest import mock
 from click import testing
 
 from cluster.commands.members.recover import recover
-from raftkv.api.authentication import AccessControl
+from raftkv.api.pipeline.authentication import AccessControl
 from raftkv.client import ClientError
 from raftkv.config.limits import Limits
 from raftkv.errors import ClusterReplaced

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftkv.peers import outbound, pings
+from raftkv.node.peers import outbound, pings
 from raftkv.raft.core import election, election_timer, flow_control
 from raftkv.raft.health import monitor
 from raftkv.raft.requests import read_index

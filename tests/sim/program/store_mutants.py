@@ -8,10 +8,10 @@ from raftkv.backup import stores
 from raftkv.backup.buckets import timeouts
 from raftkv.backup.expiry import agreed_retention, restorable
 from raftkv.backup.layout import snapshots, stored_log
-from raftkv.backup.restore import timeline
-from raftkv.backup_repair import backups, migration, replica
+from raftkv.backup.reading import timeline
+from raftkv.backup.repair import backups, migration, replica
+from raftkv.backup.tiered import mirror_writer, offload, store
 from raftkv.service import reservations
-from raftkv.tiered import mirror_writer, offload, store
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.store_world import Story

@@ -24,7 +24,7 @@ from cluster.commands.backups import revert
 from cluster.commands.backups.backup import backup
 from cluster.commands.keys import reverting, selection, writing
 from raftkv.backup.layout.damage import Extent
-from raftkv.backup.restore.recovery import History, Target
+from raftkv.backup.reading.recovery import History, Target
 from raftkv.client import ClientError
 from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv import record

@@ -25,15 +25,15 @@ from cluster.commands.members.recover import recover
 from raftkv.backup.buckets import timeouts
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout import stored_log
-from raftkv.backup_repair import maintenance, mirroring, replica
-from raftkv.backup_restore import restore as restoring
+from raftkv.backup.repair import maintenance, mirroring, replica
+from raftkv.backup.tiered.offload import Marks
 from raftkv.config.load import Config
-from raftkv.encryption import NOT_ENCRYPTED
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.opening import read_all
 from raftkv.node.salvage import read_salvaged
+from raftkv.restore import restore as restoring
 from raftkv.server import wiring
-from raftkv.tiered.offload import Marks
+from raftkv.storage.encryption import NOT_ENCRYPTED
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.opening import read_all
 from tests.model.history import Violation
 from tests.sim.faults import Fault
 from tests.sim.invariants import Entry, Invariants

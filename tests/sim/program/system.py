@@ -64,14 +64,14 @@ def _install_in_libraries() -> None:
     from aiohttp import connector
 
     from raftkv.access import hasher
-    from raftkv.http import app
-    from raftkv.journal.disk import OsDisk
-    from raftkv.journal.kernel_sync import KernelSync
+    from raftkv.api.http import app
+    from raftkv.api.rest.keyspace import large_values
     from raftkv.kv import collector
     from raftkv.node import measures, threads
-    from raftkv.peers import transport
-    from raftkv.rest.keyspace import large_values
+    from raftkv.node.peers import transport
     from raftkv.service import resources
+    from raftkv.storage.journal.disk import OsDisk
+    from raftkv.storage.journal.kernel_sync import KernelSync
     from raftkv.system import watched_files
 
     hasher.DaemonExecutor = Executor  # type: ignore[attr-defined,assignment]

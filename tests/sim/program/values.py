@@ -19,7 +19,11 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup_repair import maintenance
+from raftkv.backup.repair import maintenance
+from raftkv.backup.tiered import garbage, offload
+from raftkv.backup.tiered import objects as object_format
+from raftkv.backup.tiered.objects import Objects, parse_part_name
+from raftkv.backup.tiered.resolver import offloaded_items
 from raftkv.errors import ValueLost
 from raftkv.kv import record
 from raftkv.kv.history.changes import is_gone
@@ -27,10 +31,6 @@ from raftkv.kv.machine import Machine
 from raftkv.model import Reference
 from raftkv.service import reservations, stored_values
 from raftkv.service.writes import offloaded
-from raftkv.tiered import garbage, offload
-from raftkv.tiered import objects as object_format
-from raftkv.tiered.objects import Objects, parse_part_name
-from raftkv.tiered.resolver import offloaded_items
 from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.history import Failure, Violation
 from tests.model.protocol import Attempt

@@ -31,9 +31,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from raftkv.backup.restore.recovery import Target
-from raftkv.backup_restore.restore import NewCluster, restore_from
-from raftkv.backup_restore.values import Destination
+from raftkv.backup.reading.recovery import Target
 from raftkv.budget import Budget
 from raftkv.client import Client
 from raftkv.errors import IdentityRefused, JournalFailed, MemberExists, SnapshotMissing
@@ -41,6 +39,8 @@ from raftkv.model import Membership
 from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import MEMBERSHIP
+from raftkv.restore.restore import NewCluster, restore_from
+from raftkv.restore.values import Destination
 from tests.model.checker import check
 from tests.model.history import History, Violation
 from tests.model.library import LibraryClient

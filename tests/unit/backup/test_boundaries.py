@@ -16,7 +16,7 @@ from raftkv.backup.layout.catalogue import Catalogue, Chain, restorable_since_s,
 from raftkv.backup.layout.damage import Damage, Extent
 from raftkv.backup.layout.ranges import Clock
 from raftkv.backup.older.votes import Votes
-from raftkv.backup.restore.moments import Block, RestorePoint, Span, spans, without
+from raftkv.backup.reading.moments import Block, RestorePoint, Span, spans, without
 from raftkv.backup.shipping.log_additions import LEADERS_MAX, UNKNOWN_MS, LeaderClocks
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy, Outcome, ShipperInput, SnapshotSchedule
 from raftkv.kv.objects import StoredObject

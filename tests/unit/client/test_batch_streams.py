@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
-from raftkv.api.writes import check_level
+from raftkv.api.pipeline.writes import check_level
 from raftkv.client import Client, LineResult, NotARaftkv, OutcomeUnknown, Unavailable, batch
 from raftkv.client.retry import Again
 from raftkv.client.transport.requests import Stream, requests_of

@@ -10,13 +10,13 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
+from raftkv.api.wire.responses import envelope
 from raftkv.client import watching
 from raftkv.client.responses import Compacted, Response, deadline_exceeded
 from raftkv.client.transport.nodes import Nodes
 from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Change, OpenWatch, Watching, follow
 from raftkv.model import Item
-from raftkv.wire.responses import envelope
 from tests.support.seeds import sample
 from tests.unit.client.virtual import Body
 

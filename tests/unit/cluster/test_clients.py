@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from cluster.diagnosis.clients import ClientLoad, NodeReadings, loads
-from raftkv.api.telemetry.usage import ClientUsage
+from raftkv.api.pipeline.telemetry.usage import ClientUsage
 
 
 def entry(client: str, **amounts: float) -> dict[str, Any]:

@@ -8,11 +8,11 @@ import pytest
 from cluster.kubernetes.agent import Agent
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Call
-from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import ConfigError, Fatal, JournalLocked
 from raftkv.model import Member, Membership
 from raftkv.node.data_directory import DataDirectory
-from raftkv.peers.forming import Persist
+from raftkv.node.peers.forming import Persist
+from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 
 
 def open_node(path, keys=NOT_ENCRYPTED):

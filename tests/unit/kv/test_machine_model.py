@@ -40,7 +40,7 @@ from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import Grant, Token
 from raftkv.model import DEFAULT_CONTENT_TYPE, Applied, IdempotencyMismatch, Item, Result
-from raftkv.snapshot.codec import decode_pages, encode_page
+from raftkv.storage.snapshot.codec import decode_pages, encode_page
 from tests.support.seeds import sample
 
 

@@ -16,14 +16,14 @@ from typing import cast
 
 import pytest
 
-from raftkv.api.request import Request
+from raftkv.api.pipeline.request import Request
+from raftkv.api.rest.keyspace.ranges import export_lines
 from raftkv.kv import collector, sorting
 from raftkv.kv.block_slices import BlockSlice
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put
 from raftkv.kv.table import BLOCK_KEYS_MAX, Table
-from raftkv.rest.keyspace.ranges import export_lines
 from tests.unit.snapshot_samples import reloaded
 
 KEYS = 30_000

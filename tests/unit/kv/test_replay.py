@@ -7,6 +7,7 @@ from typing import get_args
 
 import pytest
 
+from raftkv.backup.tiered.resolver import has_offloaded_value
 from raftkv.kv.command import decode
 from raftkv.kv.idempotency import KEEP_MS, IdempotencyTable, Known, Qualified
 from raftkv.kv.image import Layout
@@ -14,7 +15,6 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Forwarded
 from raftkv.kv.usage import Usage
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch
-from raftkv.tiered.resolver import has_offloaded_value
 from tests.releases.history import RELEASES
 from tests.releases.stored_logs import FILE_NAME, describe, read_logs
 from tests.unit.kv.logs import TOPICS, log_of, shrink_steps

@@ -20,8 +20,8 @@ from raftkv.kv.operations import (
     Transaction,
 )
 from raftkv.kv.state_hash import GENESIS, HASH_BYTES
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import load_machine
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine
 from tests.support.seeds import sample
 from tests.unit.snapshot_samples import publish
 

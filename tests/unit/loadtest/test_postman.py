@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-from raftkv.api.router import match
-from raftkv.api.routes import BY_QUERY, ROUTES
-from raftkv.rest.openapi import document
+from raftkv.api.pipeline.router import match
+from raftkv.api.pipeline.routes import BY_QUERY, ROUTES
+from raftkv.api.rest.openapi import document
 
 FOLDER = Path(__file__).parents[3] / "loadtest" / "postman"
 COLLECTION = json.loads((FOLDER / "raftkv.postman_collection.json").read_text())

@@ -16,9 +16,9 @@ from raftkv.errors import CommitTimeout, NoLeader, NotLeader, QuorumAtRisk, Tran
 from raftkv.metrics import Sample
 from raftkv.node import raft_node, status
 from raftkv.node.measures import Measures
+from raftkv.node.peers.known_members import KnownMembers
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
-from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.health.assessment import Condition
 from raftkv.raft.membership import Demote, Promote, Remove, Substitute
 from raftkv.raft.messages import PreVote, RequestVote, TimeoutNow

@@ -16,7 +16,7 @@ from raftkv.errors import RaftkvError
 from raftkv.node import drill, drill_schedule
 from raftkv.node.drill import NICENESS, Request, problem_of
 from raftkv.node.drill_schedule import Drills, DrillSettings, is_due_here
-from raftkv.snapshot.codec import Manifest
+from raftkv.storage.snapshot.codec import Manifest
 from tests.unit.backup_samples import Source
 from tests.unit.snapshot_samples import publish
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.raft.snapshots.compaction import SnapshotSchedule
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.snapshot import replay_cost
+from raftkv.storage.snapshot import replay_cost
 from tests.unit.raft.bench import Trio
 
 

@@ -11,7 +11,7 @@ import pytest
 from raftkv.errors import Fatal
 from raftkv.node import copies, in_place, rollback_detection, succession
 from raftkv.node.in_place import old_data_in, set_aside
-from raftkv.peers import identity
+from raftkv.node.peers import identity
 
 FILES = ("journal/1", "snapshots/1", identity.FILE, copies.FILE, rollback_detection.FILE, succession.FILE)
 

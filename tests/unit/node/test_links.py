@@ -10,8 +10,8 @@ import pytest
 from raftkv.errors import DiskLost, IdentityRefused, NotAMember
 from raftkv.model import Member
 from raftkv.node import links
-from raftkv.peers.admission import Rejection
-from raftkv.peers.transport import Limits
+from raftkv.node.peers.admission import Rejection
+from raftkv.node.peers.transport import Limits
 from tests.unit.core_bench import membership_of
 
 

@@ -14,8 +14,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup_repair.maintenance import MaintenanceSettings
-from raftkv.encryption import DiskKeys
+from raftkv.backup.repair.maintenance import MaintenanceSettings
 from raftkv.errors import (
     BadRequest,
     ConfigError,
@@ -33,19 +32,20 @@ from raftkv.kv.operations import Put
 from raftkv.model import Identity, Membership, Placement, StoreIdentity
 from raftkv.node import raft_node, store_jobs
 from raftkv.node.copies import Original, mark_as_copy
+from raftkv.node.peers.admission import DUPLICATE, AdmissionState, Rejection
+from raftkv.node.peers.identity import FILE as IDENTITY_FILE
+from raftkv.node.peers.transport import Limits
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
 from raftkv.node.store_jobs import StoreProbe, _EngineView
 from raftkv.node.threads import Executors
-from raftkv.peers.admission import DUPLICATE, AdmissionState, Rejection
-from raftkv.peers.identity import FILE as IDENTITY_FILE
-from raftkv.peers.transport import Limits
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.health.assessment import Condition
 from raftkv.raft.membership import Remove, changed
 from raftkv.raft.messages import Heartbeat, LogWatermarks, PreVote, Removed, RequestVote
 from raftkv.raft.snapshots.retention import CompactionLimits
+from raftkv.storage.encryption import DiskKeys
 from raftkv.system.clock import deadline_in, now_s
 from tests.sim.bucket import MemoryBucket
 from tests.support.waiting import until

@@ -17,17 +17,17 @@ from cluster.local import find_base_port
 from raftkv.access.bootstrap import REMEDY
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.reserve import JOURNAL_FILES, RESERVE_FILE_BYTES
-from raftkv.journal.wal import Wal
 from raftkv.model import Identity, Member, Membership
 from raftkv.node import startup
+from raftkv.node.peers import identity
+from raftkv.node.peers.admission import AdmissionState
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
-from raftkv.peers import identity
-from raftkv.peers.admission import AdmissionState
 from raftkv.raft.membership import Remove, changed
 from raftkv.server.replace_lost import REPLACING, replace_if_lost, replace_lost_member
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.reserve import JOURNAL_FILES, RESERVE_FILE_BYTES
+from raftkv.storage.journal.wal import Wal
 from raftkv.system.clock import now_s
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
 from tests.unit.raft_port import SECRET, Node, instance_of, until

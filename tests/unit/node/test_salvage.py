@@ -9,8 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.errors import BadRequest, JournalDamaged, JournalLocked, SnapshotDamaged
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
@@ -19,7 +17,9 @@ from raftkv.node.salvage import read_salvaged
 from raftkv.node.startup import bootstrap, sync
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import COMMANDS
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.unit.core_bench import membership_of
 from tests.unit.snapshot_samples import publish
 

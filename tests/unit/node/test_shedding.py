@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.api.telemetry.samples import NOT_READY_REASONS, _readiness_problem
+from raftkv.api.pipeline.telemetry.samples import NOT_READY_REASONS, _readiness_problem
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.node.raft_node import RaftNode

@@ -13,24 +13,24 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalDamaged, JournalLocked, RaftkvError, ReleaseTooOld, SnapshotDamaged
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.wal import Wal
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import Member, Membership
 from raftkv.node import data_directory, startup
 from raftkv.node.data_directory import DataDirectory
+from raftkv.node.peers.identity import adopt
 from raftkv.node.salvage import read_salvaged
 from raftkv.node.startup import bootstrap, open_state, reconcile_log, sync
-from raftkv.peers.identity import adopt
 from raftkv.raft.engine_setup import InitialState
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import NO_OP
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.store import SnapshotWriter, write_snapshot
+from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.store import SnapshotWriter, write_snapshot
 from tests.sim.disk import MemoryDisk
 from tests.unit.core_bench import StockNode, membership_of
 

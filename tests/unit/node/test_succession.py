@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from raftkv.errors import ClusterReplaced, Fatal
 from raftkv.model import Member, Predecessor
 from raftkv.node import succession
+from raftkv.node.peers.admission import Hello
 from raftkv.node.restore import membership_of
 from raftkv.node.succession import FILE, Succession, load_verdict
-from raftkv.peers.admission import Hello
 
 OLD, NEW, OTHER = "a" * 32, "b" * 32, "c" * 32
 MEMBERS = [Member(f"n{n}", f"10.0.0.{n}:8401", f"http://10.0.0.{n}:8400") for n in (1, 2, 3)]

@@ -13,8 +13,8 @@ import re
 from pathlib import Path
 
 from raftkv import errors
-from raftkv.api.telemetry import alarms
-from raftkv.peers import admission, context, handshake
+from raftkv.api.pipeline.telemetry import alarms
+from raftkv.node.peers import admission, context, handshake
 
 TESTS = Path(__file__).parents[2]
 NOT_FOLLOWED = {

@@ -1,11 +1,11 @@
 """Imports point one way, and each heavy library lives in one place. The source is parsed, never imported.
 
-`http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv`, and `node -> peers -> raft`.
-`service` and `node` use `disk -> raft`.
+`api -> service -> raft -> storage -> kv`, and `restore -> node -> raft`. `service` and `node` also use
+`backup -> storage`. `PARTS` has the rules for the folders within those packages.
 `server` may import everything. `cluster` starts processes and may import `raftkv`, never the other way. No
 two modules of `raftkv` import each other, not even for their types.
 
-Handlers read keys only through `api/reader.py`, which authorizes and audits what it reads.
+Handlers read keys only through `api/pipeline/reader.py`, which authorizes and audits what it reads.
 """
 
 from __future__ import annotations
@@ -23,10 +23,13 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 
-# The imports allowed to each part. A part is a folder or file of raftkv/.
+# The imports allowed to each part. A part is a folder or file of raftkv/, less the parts within it. So a part
+# that may import "raft" needs another entry to import "raft.disk_space".
 FOUNDATION = {"errors", "levels", "model", "system"}
 SERVING = FOUNDATION | {
     "access",
+    "api.wire",
+    "backup.tiered",
     "budget",
     "config.limits",
     "kv",
@@ -34,8 +37,6 @@ SERVING = FOUNDATION | {
     "net",
     "raft",
     "service",
-    "tiered",
-    "wire",
 }
 PARTS = {
     "errors": set[str](),
@@ -45,51 +46,44 @@ PARTS = {
     "budget": set[str](),
     "config": FOUNDATION | {"access.secret", "net.addresses"},
     "metrics": FOUNDATION,
-    "encryption": {"errors"},
     "net": FOUNDATION,
     "kv": FOUNDATION,
-    "journal": FOUNDATION | {"encryption", "kv"},
-    "snapshot": FOUNDATION | {"encryption", "kv", "journal.disk", "journal.reserve"},
-    "backup": FOUNDATION | {"encryption", "kv", "snapshot"},
-    "tiered": FOUNDATION | {"backup", "kv", "metrics"},
-    "backup_repair": FOUNDATION
-    | {"backup", "kv", "snapshot.codec", "snapshot.loader", "snapshot.store", "tiered"},
-    "raft": FOUNDATION | {"kv", "journal", "snapshot", "metrics", "backup.status"},
-    "disk": FOUNDATION | {"journal", "kv", "raft", "snapshot"},
-    "peers": FOUNDATION | {"net", "raft"},
+    "storage": set[str](),
+    "storage.encryption": {"errors"},
+    "storage.journal": FOUNDATION | {"kv", "storage.encryption"},
+    "storage.snapshot": FOUNDATION
+    | {"kv", "storage.encryption", "storage.journal.disk", "storage.journal.reserve"},
+    "backup": FOUNDATION | {"kv", "storage.encryption", "storage.snapshot"},
+    "backup.tiered": FOUNDATION | {"backup", "kv", "metrics"},
+    "backup.repair": FOUNDATION
+    | {"backup", "backup.tiered", "kv"}
+    | {"storage.snapshot.codec", "storage.snapshot.loader", "storage.snapshot.store"},
+    "raft": FOUNDATION | {"backup.status", "kv", "metrics", "storage.journal", "storage.snapshot"},
+    "raft.disk_space": FOUNDATION | {"kv", "raft", "storage.journal", "storage.snapshot"},
+    "node.peers": FOUNDATION | {"net", "raft"},
     "node": FOUNDATION
-    | {
-        "backup",
-        "disk",
-        "encryption",
-        "journal",
-        "kv",
-        "metrics",
-        "net",
-        "peers",
-        "raft",
-        "backup_repair",
-        "snapshot",
-        "tiered",
-    },
-    "backup_restore": FOUNDATION
-    | {"backup", "backup_repair", "encryption", "kv", "node", "peers", "snapshot", "tiered"}
-    | {"config.limits", "etcd.snapshot", "raft.protocol", "wire.parsing"},  # for etcd's snapshots
-    "service": FOUNDATION | {"budget", "backup", "disk", "kv", "metrics", "raft", "snapshot", "tiered"},
+    | {"backup", "backup.repair", "backup.tiered", "kv", "metrics", "net", "node.peers"}
+    | {"raft", "raft.disk_space", "storage.encryption", "storage.journal", "storage.snapshot"},
+    "restore": FOUNDATION
+    | {"backup", "backup.repair", "backup.tiered", "kv", "node", "node.peers"}
+    | {"storage.encryption", "storage.snapshot"}
+    | {"api.etcd.snapshot", "api.wire.parsing", "config.limits", "raft.protocol"},  # for etcd's snapshots
+    "service": FOUNDATION
+    | {"backup", "backup.tiered", "budget", "kv", "metrics", "raft", "raft.disk_space", "storage.snapshot"},
     "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
-    "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
-    # A node that forwards a write is a client of the leader.
-    "api": SERVING
-    | {"backup", "client.responses", "client.retry", "client.transport.sessions", "disk.stages"},
-    "rest": SERVING | {"api", "backup", "snapshot"},
-    "etcd": SERVING | {"api"},
-    "http": SERVING | {"api", "rest"},
+    "api": set[str](),
+    "api.wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
+    # A node that relays a request is a client of the leader.
+    "api.pipeline": SERVING | {"backup", "client.responses", "client.retry", "raft.disk_space.stages"},
+    "api.rest": SERVING | {"api.pipeline", "backup", "storage.snapshot"},
+    "api.etcd": SERVING | {"api.pipeline"},
+    "api.http": SERVING | {"api.pipeline", "api.rest"},
     "client": FOUNDATION | {"net.resolver", "net.tls"},
     "embedded": {
         "client",
         "config",
         "errors",
-        "peers.identity",
+        "node.peers.identity",
         "server.node",
         "server.replace_lost",
         "system",
@@ -103,18 +97,18 @@ COMPOSITION_ROOTS = {"server"}
 # The module prefixes in which each library may be imported.
 LIBRARIES = {
     "pysyncobj": ("raftkv.raft.core.pysyncobj_adapter", "raftkv.objects.pysyncobj_adapter"),
-    "aiohttp": ("raftkv.client", "raftkv.api.relay.session", "cluster"),
+    "aiohttp": ("raftkv.client", "cluster"),
     "rados": ("raftkv.backup.buckets.rados",),
     "boto3": ("raftkv.backup.buckets.s3",),
     "botocore": ("raftkv.backup.buckets.s3",),
-    "hpack": ("raftkv.wire.http2.header_blocks", "raftkv.wire.http2.header_table"),
-    "opentelemetry": ("raftkv.api.telemetry.spans",),
-    "requests": ("raftkv.api.telemetry.spans",),
-    "google": ("raftkv.etcd",),  # protobuf
+    "hpack": ("raftkv.api.wire.http2.header_blocks", "raftkv.api.wire.http2.header_table"),
+    "opentelemetry": ("raftkv.api.pipeline.telemetry.spans",),
+    "requests": ("raftkv.api.pipeline.telemetry.spans",),
+    "google": ("raftkv.api.etcd",),  # protobuf
     "cryptography": (
         "raftkv.net.tls",
-        "raftkv.encryption",
-        "raftkv.peers.frames",
+        "raftkv.storage.encryption",
+        "raftkv.node.peers.frames",
         "cluster.certificate_authority",
     ),
     "jwt": ("raftkv.access.issuers",),
@@ -183,7 +177,7 @@ def violations(module: str, source: str, *, package: bool = False) -> list[str]:
     problems = []
     if not VAGUE_MODULE_NAMES.isdisjoint(module.split(".")):
         problems.append(f"{module}: a thing lives where it belongs, not in a module of this name")
-    part = module.split(".")[1] if "." in module else ""
+    part = part_of(module)
     for line, name in (*imports(module, source, package=package), *imports_in_strings(source)):
         location = f"{module}:{line} imports {name}"
         library = name.split(".")[0]
@@ -194,16 +188,18 @@ def violations(module: str, source: str, *, package: bool = False) -> list[str]:
         if library == "cluster":
             problems.append(f"{location}: raftkv never imports cluster")
         if library == "raftkv" and part not in COMPOSITION_ROOTS:
-            target = name.split(".")[1] if "." in name else ""
             allowed = PARTS.get(part, set()) | {part or "client"}  # The package itself exports the clients.
-            if is_part(target) and not any(is_within(name, f"raftkv.{prefix}") for prefix in allowed):
+            target = part_of(name)
+            prefixes = (f"raftkv.{each}" for each in allowed)
+            if target and not any(is_within(name, each) and part_of(each) == target for each in prefixes):
                 problems.append(f"{location}: {part or 'raftkv'} may import only {sorted(allowed)}")
     return problems
 
 
-def is_part(name: str) -> bool:
-    """Whether `raftkv.<name>` is a module, rather than a name that raftkv/__init__.py defines."""
-    return name in PARTS or name in COMPOSITION_ROOTS
+def part_of(name: str) -> str:
+    """Returns the innermost part that contains a dotted name, or "" for what raftkv/__init__.py defines."""
+    parts = (part for part in PARTS.keys() | COMPOSITION_ROOTS if is_within(name, f"raftkv.{part}"))
+    return max(parts, key=len, default="")
 
 
 def modules() -> Iterator[tuple[str, Path]]:
@@ -263,14 +259,18 @@ def test_type_only_import_cycle_is_detected() -> None:
 
 def test_every_part_has_an_import_rule() -> None:
     """A new folder or file of raftkv/ needs a row above, or the import test can't see it."""
-    parts = {name.split(".")[1] for name, _ in modules() if name.startswith("raftkv.")}
-    assert parts <= PARTS.keys() | COMPOSITION_ROOTS
+    assert [name for name, _ in modules() if name.startswith("raftkv.") and not part_of(name)] == []
 
 
 def test_no_import_is_allowed_to_run_upward() -> None:
-    """The table must have no cycle, or "one way" would mean nothing."""
-    graph = {part: {prefix.split(".")[0] for prefix in prefixes} for part, prefixes in PARTS.items()}
-    graphlib.TopologicalSorter(graph).prepare()
+    """Neither the parts nor the packages that hold them may form a cycle, or "one way" would mean nothing."""
+    parts = {part: {part_of(f"raftkv.{prefix}") for prefix in prefixes} for part, prefixes in PARTS.items()}
+    graphlib.TopologicalSorter(parts).prepare()
+    packages = graphlib.TopologicalSorter[str]()
+    for part, imported in parts.items():
+        package = part.split(".")[0]
+        packages.add(package, *{each.split(".")[0] for each in imported} - {package})
+    packages.prepare()
 
 
 @pytest.mark.parametrize(
@@ -280,32 +280,37 @@ def test_no_import_is_allowed_to_run_upward() -> None:
         ("raftkv.kv.machine", "from raftkv import raft"),
         ("raftkv.kv.machine", "from ..raft import core"),
         ("raftkv.kv.machine", "from .. import service"),
-        ("raftkv.kv.machine", "def late():\n    from raftkv.journal.wal import Wal"),
-        ("raftkv.journal.wal", "from raftkv.snapshot.store import Store"),
+        ("raftkv.kv.machine", "def late():\n    from raftkv.storage.journal.wal import Wal"),
+        ("raftkv.storage.journal.wal", "from raftkv.storage.snapshot.store import Store"),
         ("raftkv.node.raft_node", "from raftkv.service.kv_service import KVService"),
-        ("raftkv.service.writes.dispatch", "from raftkv.wire.parsing import Parser"),
-        ("raftkv.http.app", "from raftkv.server import run"),
+        ("raftkv.service.writes.dispatch", "from raftkv.api.wire.parsing import Parser"),
+        ("raftkv.api.http.app", "from raftkv.server import run"),
         ("raftkv.node.raft_node", "from raftkv.config import Config"),
-        ("raftkv.config", "from raftkv.http import app"),
+        ("raftkv.node.peers.transport", "from raftkv.node.links import Links"),
+        ("raftkv.raft.engine", "from raftkv.raft.disk_space import stages"),
+        ("raftkv.backup.layout.store", "from raftkv.backup.repair.check import Check"),
+        ("raftkv.api.rest.table", "from raftkv.backup import repair"),
+        ("raftkv.api.pipeline.pipeline", "from ..rest import table"),
+        ("raftkv.config", "from raftkv.api.http import app"),
         ("raftkv.__main__", "from cluster.cli import main"),
         ("raftkv", "from raftkv.kv.machine import Machine"),
         ("raftkv.server", "import cluster.local"),
-        ("raftkv.journal.wal", "import pysyncobj"),
+        ("raftkv.storage.journal.wal", "import pysyncobj"),
         ("raftkv.raft.core.core", "import pysyncobj"),
-        ("raftkv.http.app", "from pysyncobj import SyncObj"),
-        ("raftkv.http.app", "from aiohttp import web"),
+        ("raftkv.api.http.app", "from pysyncobj import SyncObj"),
+        ("raftkv.api.http.app", "from aiohttp import web"),
         ("cluster.local", "import pysyncobj.syncobj"),
         ("raftkv.peers.transport", "import aiohttp"),
         ("raftkv.service.writes.dispatch", "from aiohttp import web"),
-        ("raftkv.snapshot.store", "import rados"),
+        ("raftkv.storage.snapshot.store", "import rados"),
         ("raftkv.raft.messages", "import pickle"),
         ("raftkv.raft.messages", "from pickle import loads"),
         ("raftkv.raft.messages", "import importlib\nimportlib.import_module('pickle')"),
         ("raftkv.raft.messages", "__import__('pickle')"),
         ("raftkv.node.auto_restore", "PROGRAM = 'from raftkv.__main__ import main; main()'"),
-        ("raftkv.node.auto_restore", "run(python, '-m', 'raftkv.backup_restore.auto_restore')"),
+        ("raftkv.node.auto_restore", "run(python, '-m', 'raftkv.restore.auto_restore')"),
         ("raftkv.node.drill_schedule", "run(python, '-m', 'cluster.backups.drill')"),
-        ("raftkv.http.utils", ""),
+        ("raftkv.api.http.utils", ""),
         ("raftkv.common.text", ""),
     ],
 )
@@ -317,12 +322,12 @@ def test_a_planted_violation_is_found(module: str, source: str) -> None:
     ("module", "source"),
     [
         ("raftkv.kv.machine", "from raftkv.model import Item\nfrom . import command\nimport struct"),
-        ("raftkv.raft.core.pysyncobj_adapter", "import pysyncobj\nfrom ..journal.wal import Wal"),
+        ("raftkv.raft.core.pysyncobj_adapter", "import pysyncobj\nfrom ...storage.journal.wal import Wal"),
         (
-            "raftkv.http.app",
+            "raftkv.api.http.app",
             "import msgspec\nfrom raftkv.service.kv_service import KVService",
         ),
-        ("raftkv.server", "from raftkv.config import Config\nfrom raftkv.http import app"),
+        ("raftkv.server", "from raftkv.config import Config\nfrom raftkv.api.http import app"),
         ("raftkv.backup.buckets.rados", "import rados"),
         ("raftkv.node.drill_schedule", "run(python, '-m', 'raftkv.node.drill')"),
         (
@@ -343,11 +348,16 @@ def test_relative_imports_of_a_package_start_at_the_package() -> None:
     assert violations("raftkv.kv", "from . import command", package=True) == []
 
 
-HANDLERS = ("raftkv.rest", "raftkv.etcd.services", "raftkv.etcd.transport", "raftkv.etcd.conversions")
+HANDLERS = (
+    "raftkv.api.rest",
+    "raftkv.api.etcd.services",
+    "raftkv.api.etcd.transport",
+    "raftkv.api.etcd.conversions",
+)
 # The routes of these functions need an operator or a cluster administrator.
 ADMINISTRATIVE = {
-    "raftkv.etcd.services.maintenance": {"save_snapshot", "_hash"},
-    "raftkv.rest.admin.quotas": {"_uncharged_leases"},
+    "raftkv.api.etcd.services.maintenance": {"save_snapshot", "_hash"},
+    "raftkv.api.rest.admin.quotas": {"_uncharged_leases"},
 }
 # What a handler may use of each object that leads to keys. Anything new is forbidden until it is listed.
 WITHOUT_KEYS = {
@@ -415,7 +425,7 @@ def unchecked_accesses(module: str, source: str) -> list[str]:
         return isinstance(parent, ast.Expr | ast.If)
 
     return [
-        f"{module}:{node.lineno} bypasses api/reader.py: {ast.unparse(parents[node])[:80]}"
+        f"{module}:{node.lineno} bypasses the reader: {ast.unparse(parents[node])[:80]}"
         for node in parents
         if not isinstance(getattr(node, "ctx", None), ast.Store)
         and (kind := guarded_object(node))
@@ -428,7 +438,7 @@ def test_handlers_read_keys_only_through_the_reader() -> None:
         problem
         for name, path in modules()
         # The table of handlers has no code, and there `history` is a module.
-        if name.startswith(HANDLERS) and name != "raftkv.rest.table"
+        if name.startswith(HANDLERS) and name != "raftkv.api.rest.table"
         for problem in unchecked_accesses(name, path.read_text())
     ]
     assert not problems, "\n".join(problems)
@@ -457,7 +467,7 @@ def test_handlers_read_keys_only_through_the_reader() -> None:
     ],
 )
 def test_a_planted_access_to_keys_is_found(source: str) -> None:
-    assert unchecked_accesses("raftkv.rest.keyspace.keys", source)
+    assert unchecked_accesses("raftkv.api.rest.keyspace.keys", source)
 
 
 @pytest.mark.slow

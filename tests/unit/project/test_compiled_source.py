@@ -51,6 +51,12 @@ def test_such_suspensions_are_found(source: str, lines: list[int]) -> None:
 
 def test_long_jobs_of_threads_stay_interpreted() -> None:
     """A compiled loop never releases the interpreter's lock, so it would stop the heartbeats."""
-    with_long_jobs = ("raftkv/kv/", "raftkv/journal/", "raftkv/snapshot/", "raftkv/backup/", "raftkv/tiered/")
+    with_long_jobs = (
+        "raftkv/kv/",
+        "raftkv/storage/journal/",
+        "raftkv/storage/snapshot/",
+        "raftkv/backup/",
+        "raftkv/backup/tiered/",
+    )
     decodes_one_entry = "raftkv/kv/command.py"
     assert [file for file in COMPILED if file.startswith(with_long_jobs)] == [decodes_one_entry]

@@ -31,7 +31,7 @@ def from_root(page: Path) -> str:
 
 def handshake_refusals() -> set[str]:
     """Returns the codes with which a member may reject a handshake, read from the source."""
-    peers = ROOT / "raftkv" / "peers"
+    peers = ROOT / "raftkv" / "node" / "peers"
     tree = ast.parse("".join((peers / name).read_text() for name in ("admission.py", "handshake.py")))
     return {
         node.args[0].value

@@ -26,7 +26,8 @@ def findings(path):
 
 def test_new_files_have_no_findings():
     tracked = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")
-    added = (ROOT / name for name in sorted(tracked - files_of(LAST_UNLINTED).keys()))
+    older = {name.replace("raftkv/console/", "raftkv/api/console/") for name in files_of(LAST_UNLINTED)}
+    added = (ROOT / name for name in sorted(set(tracked) - older))
     report = "".join(findings(path) for path in added if path.is_file())
     assert not report, report
 

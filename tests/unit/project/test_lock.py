@@ -57,7 +57,7 @@ def locked(name: str, machine: dict[str, str]) -> dict[str, str]:
 
 def test_protobuf_is_no_older_than_the_generated_code() -> None:
     (version,) = re.findall(
-        r"Protobuf Python Version: (\S+)", (ROOT / "raftkv/etcd/messages_pb2.py").read_text()
+        r"Protobuf Python Version: (\S+)", (ROOT / "raftkv/api/etcd/messages_pb2.py").read_text()
     )
     assert any(requirement.startswith(f"protobuf>={version},") for requirement in NODE)
 

@@ -11,7 +11,6 @@ from raftkv.errors import (
     Fatal,
     RaftkvError,
 )
-from raftkv.journal.wal import SEGMENT_BYTES_MAX, Wal
 from raftkv.kv.command import encode
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
@@ -25,7 +24,8 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.journal.wal import SEGMENT_BYTES_MAX, Wal
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.sim.disk import MemoryDisk
 from tests.unit.core_bench import Clock, instance_of, membership_of
 

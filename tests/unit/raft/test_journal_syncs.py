@@ -4,9 +4,9 @@ import random
 from itertools import count
 from unittest.mock import Mock
 
-from raftkv.journal.wal import Wal
 from raftkv.raft.journal_syncs import DurabilityGate, JournalSyncs
 from raftkv.raft.ports import Hooks
+from raftkv.storage.journal.wal import Wal
 from tests.sim.disk import MemoryDisk
 from tests.unit.core_bench import Bench
 

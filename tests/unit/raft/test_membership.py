@@ -29,8 +29,8 @@ from raftkv.model import (
     StoreIdentity,
     StoreList,
 )
-from raftkv.peers.admission import Hello, check_admission
-from raftkv.peers.known_members import KnownMembers
+from raftkv.node.peers.admission import Hello, check_admission
+from raftkv.node.peers.known_members import KnownMembers
 from raftkv.raft.membership import (
     Add,
     Bind,

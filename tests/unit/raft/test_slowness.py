@@ -33,7 +33,7 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.snapshots import part_stream
 from raftkv.raft.snapshots.retention import DROP_INTERVAL_S, SERVED_S
-from raftkv.snapshot.codec import Manifest
+from raftkv.storage.snapshot.codec import Manifest
 from tests.support.seeds import sample
 from tests.unit.core_bench import Clock, instance_of
 from tests.unit.raft.bench import Node, Trio, leader_with_lagging_follower

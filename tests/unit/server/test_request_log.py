@@ -14,14 +14,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.telemetry.request_log import LINES_PER_SECOND, CompletedRequest, RequestLog
-from raftkv.api.telemetry.trace import TraceContext, trace_context
+from raftkv.api.pipeline.telemetry.request_log import LINES_PER_SECOND, CompletedRequest, RequestLog
+from raftkv.api.pipeline.telemetry.trace import TraceContext, trace_context
+from raftkv.api.wire.headers import collect_headers
 from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.server.logs import configure_log, hide_in_log
 from raftkv.server.wiring import spans_of
-from raftkv.wire.headers import collect_headers
 
 TRACE_ID, SPAN_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 TRACEPARENT = f"00-{TRACE_ID}-{SPAN_ID}-01"
@@ -202,7 +202,7 @@ def test_escaping_and_redaction_do_not_defeat_each_other(log_format: str) -> Non
 
 
 def test_missing_tracing_dependencies_are_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "raftkv.api.telemetry.spans", raising=False)
+    monkeypatch.delitem(sys.modules, "raftkv.api.pipeline.telemetry.spans", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     config = load(
         {

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.disk.stages import RECLAIMING_S_MAX, Stage, Usage
 from raftkv.errors import DiskSpaceLow, MemoryLow, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
@@ -28,6 +27,7 @@ from raftkv.kv.operations import (
 )
 from raftkv.kv.operations.increment import DIGITS_MAX
 from raftkv.kv.operations.operation import Sizes
+from raftkv.raft.disk_space.stages import RECLAIMING_S_MAX, Stage, Usage
 from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.status import DiskHeadroom
 from raftkv.service import resources

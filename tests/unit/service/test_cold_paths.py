@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from raftkv.backup.tiered.offload import VALUE_BYTES_MIN, Marks
 from raftkv.errors import (
     BadRequest,
     InternalError,
@@ -38,7 +39,6 @@ from raftkv.service.watchers import TakeResult
 from raftkv.service.writes import offloaded
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
-from raftkv.tiered.offload import VALUE_BYTES_MIN, Marks
 from tests.unit.client.virtual import now_s
 from tests.unit.service.bench import cold_service, forwarding, in_virtual_time, settle, write
 from tests.unit.service.test_service import make_service

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from raftkv.access.secret import new_token
+from raftkv.api.rest.keyspace.batch_lines import parse_lines
+from raftkv.api.rest.keyspace.transaction_body import parse_transaction
 from raftkv.client.credentials import read_token
 from raftkv.client.environment import contexts_file, stored_contexts
 from raftkv.config.limits import Limits
 from raftkv.config.load import load
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.files import ApiFiles
-from raftkv.rest.keyspace.batch_lines import parse_lines
-from raftkv.rest.keyspace.transaction_body import parse_transaction
 from raftkv.system.text_files import NotText, content_lines, decode_text, strip_json_comments
 from tests.support.certificates import Certificates
 

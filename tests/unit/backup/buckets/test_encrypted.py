@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from raftkv.backup.buckets.encrypted import MAGIC, EncryptedBucket, UnencryptedBucket
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.recovery import Target, recover
-from raftkv.encryption import PIECE_BYTES
+from raftkv.backup.reading.recovery import Target, recover
 from raftkv.errors import RaftkvError, SnapshotDamaged, StoreUnavailable
 from raftkv.model import StoreIdentity
+from raftkv.storage.encryption import PIECE_BYTES
 from tests.sim.bucket import MemoryBucket
 from tests.support.seeds import sample
 from tests.unit.backup_samples import TIME_MS, Source, log_time_ms, same_state

@@ -12,7 +12,7 @@ import pytest
 from raftkv.backup.buckets import rados
 from raftkv.backup.buckets.progress import FILE_PIECE_BYTES, Abandoned, ReadProgress, read_stream
 from raftkv.backup.buckets.urls import open_bucket
-from raftkv.tiered.objects import Copies
+from raftkv.backup.tiered.objects import Copies
 from tests.unit.backup.buckets.test_rados import binding, bucket
 
 __all__ = ["binding", "bucket"]

@@ -19,8 +19,8 @@ from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.buckets.rados import Location
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.shipping.worker import Failures
-from raftkv.encryption import PIECE_BYTES
 from raftkv.errors import ConfigError, SnapshotDamaged, StoreUnavailable
+from raftkv.storage.encryption import PIECE_BYTES
 from tests.sim.bucket import MemoryBucket
 
 URL = "http://127.0.0.1"

@@ -7,7 +7,7 @@ from pathlib import Path
 from raftkv.backup.expiry.pruning import prune, release_values
 from raftkv.backup.expiry.restorable import Restorable
 from raftkv.backup.expiry.retention import Window
-from raftkv.backup.restore.recovery import History
+from raftkv.backup.reading.recovery import History
 from raftkv.backup.shipping.snapshot_shipper import ShipperInput
 from tests.unit.backup.shipping.test_snapshot_shipper import Node
 from tests.unit.backup_samples import Source, log_time_ms

@@ -11,7 +11,7 @@ from raftkv.backup.expiry.retention import SPACING_SHARE, Newest, Window, prunab
 from raftkv.backup.layout.catalogue import Catalogue, Chain, Section
 from raftkv.backup.layout.publishing import is_worth_sending
 from raftkv.backup.layout.uploads import Upload
-from raftkv.snapshot.codec import snapshot_id
+from raftkv.storage.snapshot.codec import snapshot_id
 from tests.unit.snapshot_samples import CLUSTER
 
 MINUTE_MS = 60_000

@@ -14,8 +14,8 @@ from raftkv.backup.layout.catalogue import Catalogue, Chain, decode, restorable_
 from raftkv.backup.layout.damage import NO_END, RETRY_MS_MAX, Damage, Extent, merged
 from raftkv.backup.layout.documents import encode
 from raftkv.backup.layout.ranges import object_name
-from raftkv.backup.restore.moments import NotRestorable
-from raftkv.backup.restore.recovery import History
+from raftkv.backup.reading.moments import NotRestorable
+from raftkv.backup.reading.recovery import History
 from tests.sim.program.store import Store
 from tests.unit.backup_samples import CLUSTER, TIME_MS, Source, same_state
 

@@ -25,7 +25,7 @@ from raftkv.backup.layout.publishing import ABANDONED_MS, GRACE_MS, OLD_MS, SMAL
 from raftkv.backup.layout.rebuild import rebuild_catalogue
 from raftkv.backup.layout.uploads import Pin, SharedRun, Stage, Upload
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
-from raftkv.snapshot import store as snapshot_store
+from raftkv.storage.snapshot import store as snapshot_store
 from tests.unit.backup_samples import TERM, Source, upload_at
 from tests.unit.snapshot_samples import CLUSTER, publish
 

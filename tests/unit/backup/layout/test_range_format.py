@@ -19,7 +19,7 @@ from raftkv.backup.layout.ranges import (
     read_head,
     read_range,
 )
-from raftkv.backup.restore.moments import Block, NotRestorable, RestorePoint, Span, index_at, spans
+from raftkv.backup.reading.moments import Block, NotRestorable, RestorePoint, Span, index_at, spans
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket

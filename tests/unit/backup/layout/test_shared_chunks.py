@@ -27,10 +27,10 @@ from raftkv.backup.layout.publishing import GRACE_MS, claim, to_share_with
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.uploads import SharedRun, Upload
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
-from raftkv.snapshot import store as snapshot_store
-from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import verify
+from raftkv.storage.snapshot import store as snapshot_store
+from raftkv.storage.snapshot.codec import Manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import verify
 from tests.sim import mutants
 from tests.sim.bucket import MemoryBucket
 from tests.support.seeds import sample

@@ -17,8 +17,8 @@ from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.cutoffs import OldCutoffs
-from raftkv.backup.restore.recovery import History, Target
-from raftkv.backup.restore.replay import apply_entry
+from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.replay import apply_entry
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.epochs import RECURRENCE_S, Ancestry
 from raftkv.backup.shipping.position import Position
@@ -28,7 +28,7 @@ from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Put, RevokeToken
 from raftkv.model import Cutoff, StoreIdentity
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.contract.tokens import make_token
 from tests.sim.program.store import Store
 from tests.unit.cluster.commands.running import run

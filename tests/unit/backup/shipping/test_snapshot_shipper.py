@@ -23,9 +23,9 @@ from raftkv.backup.shipping.snapshot_shipper import (
     SnapshotShipper,
 )
 from raftkv.errors import StoreFenced, StoreUnavailable
-from raftkv.snapshot.codec import Manifest, time_of
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.loader import verify
+from raftkv.storage.snapshot.codec import Manifest, time_of
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import verify
 from tests.sim.bucket import MemoryBucket
 from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 

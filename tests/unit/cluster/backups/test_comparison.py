@@ -14,9 +14,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from cluster.backups.comparison import EXAMPLES_MAX, RevertPlan, batch_line, differences, items_of
+from raftkv.api.rest.keyspace.batch_lines import parse_line
+from raftkv.api.wire.responses import encode_json
 from raftkv.backup.layout import stored_log
-from raftkv.backup.restore.changes import Changes
-from raftkv.backup.restore.recovery import History, Target, read_history
+from raftkv.backup.reading.changes import Changes
+from raftkv.backup.reading.recovery import History, Target, read_history
 from raftkv.client.encoding import to_json
 from raftkv.config.limits import Limits
 from raftkv.kv.command import encode, encode_entry
@@ -25,8 +27,6 @@ from raftkv.kv.operations import Command, Delete, DeletePrefix, KeepHistory, Put
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.table import TableView
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference, Rejected
-from raftkv.rest.keyspace.batch_lines import parse_line
-from raftkv.wire.responses import encode_json
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 
 Model = dict[bytes, bytes]

@@ -14,15 +14,15 @@ import pytest
 from cluster.backups import drill
 from cluster.backups.comparison import items_of
 from cluster.local import NodeFailed
-from raftkv.backup.restore.recovery import Target
+from raftkv.backup.reading.recovery import Target
 from raftkv.client import Item
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put
 from raftkv.node import startup
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.wal import Wal
 from tests.unit.backup_samples import TERM
-from tests.unit.cluster.backups.test_restore import Backup
+from tests.unit.restore.test_restore import Backup
 
 CONTENT = "n1: every key, value and revision"
 FILE_CHECKS = {

@@ -15,12 +15,12 @@ import pytest
 
 from cluster.backups import latest
 from cluster.commands.backups import cluster_store, store_options
+from raftkv.api.rest.schemas.snapshots import describe_snapshot
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.recovery import Target, recover
-from raftkv.backup_restore import restore
+from raftkv.backup.reading.recovery import Target, recover
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
 from raftkv.kv.operations.history import Adopt, KeepHistory
@@ -28,7 +28,7 @@ from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
 from raftkv.raft.membership import encode_membership
-from raftkv.rest.schemas.snapshots import describe_snapshot
+from raftkv.restore import restore
 from tests.campaigns.backup_checks import URL, Past
 from tests.sim.bucket import MemoryBucket
 from tests.support.seeds import seeds

@@ -15,7 +15,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.operations import Delete
 from raftkv.node import snapshots as node_snapshots
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.unit.cluster.commands.running import run
 from tests.unit.leader import MIRROR, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER, publish

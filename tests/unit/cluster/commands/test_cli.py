@@ -19,10 +19,10 @@ from cluster.certificate_authority import LOCAL_HOSTS, make_all
 from cluster.cli import cli
 from cluster.commands import failures
 from cluster.commands.output import preview
+from raftkv.api.wire.problems import TABLE
 from raftkv.client import Client
 from raftkv.client.responses import transient
 from raftkv.client.waiting import on_retry
-from raftkv.wire.problems import TABLE
 from tests.unit.cluster.commands.running import node, run, run_against, terminal
 from tests.unit.fake_node import Drop, Reply, Word, problem, written
 

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.commands.diagnosis.journal import journal
-from raftkv.journal.disk import OsDisk
-from raftkv.journal.wal import Wal
+from raftkv.storage.journal.disk import OsDisk
+from raftkv.storage.journal.wal import Wal
 
 SECRET = b"a value that nobody may see"
 

@@ -30,7 +30,7 @@ from raftkv.kv.operations.history import HistoryKept, NotInHistory
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Record, value
 from raftkv.service.reads.past import check_after, check_revision, latest_changes
-from raftkv.snapshot.codec import encode_page
+from raftkv.storage.snapshot.codec import encode_page
 from tests.support.seeds import sample
 from tests.unit.snapshot_samples import pages_of, reloaded
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.peers.frames import FrameError
-from raftkv.peers.pings import PONG, RECEIPT, ROUND_TRIPS_KEPT, SILENT_PINGS_MAX, Pings
+from raftkv.node.peers.frames import FrameError
+from raftkv.node.peers.pings import PONG, RECEIPT, ROUND_TRIPS_KEPT, SILENT_PINGS_MAX, Pings
 from raftkv.raft.core.flow_control import (
     DISTANT_BYTES_MAX,
     DISTANT_BYTES_PER_S,

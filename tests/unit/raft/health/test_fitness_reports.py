@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.disk.peer_headroom import PeerHeadroom
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
+from raftkv.raft.disk_space.peer_headroom import PeerHeadroom
 from raftkv.raft.health.assessment import SLOW_SYNCS_S_MAX, STORE_SILENCE_S_MAX, Condition, assess
 from raftkv.raft.health.monitor import ASSESS_S
 from raftkv.raft.health.records import Alarm

@@ -23,8 +23,8 @@ from raftkv.raft.snapshots.retention import (
     LogPoint,
     LogSize,
 )
-from raftkv.snapshot.replay_cost import BUSY_LOADS_MAX, IdleDetector
-from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
+from raftkv.storage.snapshot.replay_cost import BUSY_LOADS_MAX, IdleDetector
+from raftkv.storage.snapshot.store import HistoryDisagrees, SnapshotWriter
 from tests.support.hooks import set_hooks
 from tests.unit.raft.bench import Trio
 

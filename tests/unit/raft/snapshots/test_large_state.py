@@ -10,8 +10,6 @@ from unittest import mock
 import pytest
 
 from raftkv.errors import JournalDamaged, NotReady
-from raftkv.journal.reader import Reader
-from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
 from raftkv.node.startup import bootstrap, open_state, sync
@@ -20,7 +18,9 @@ from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import COMMANDS, SnapshotOffer
 from raftkv.raft.snapshots import receiving, sending
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.storage.journal.reader import Reader
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.sim.disk import Crash, MemoryDisk
 from tests.unit.core_bench import membership_of
 from tests.unit.raft.bench import Node, Trio

@@ -24,8 +24,8 @@ from raftkv.raft.messages import (
 from raftkv.raft.snapshots import compaction, receiving
 from raftkv.raft.snapshots.receiving import CORRUPT_RETRY_S
 from raftkv.raft.snapshots.sending import LogCatchUp, SnapshotSender
-from raftkv.snapshot.codec import Manifest, encode_manifest
-from raftkv.snapshot.directory import DirectoryReceiver
+from raftkv.storage.snapshot.codec import Manifest, encode_manifest
+from raftkv.storage.snapshot.directory import DirectoryReceiver
 from tests.support.hooks import set_hooks
 from tests.unit.core_bench import Bench
 from tests.unit.raft.bench import Node, SharedStore, Trio

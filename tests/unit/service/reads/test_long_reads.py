@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.backup.tiered.garbage import GRACE_MS, Holds
 from raftkv.errors import Compacted, NotReady
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Compact, KeepHistory, Put
 from raftkv.kv.operations.values import HoldObjects
 from raftkv.service.reads import past
 from raftkv.service.reads.exports import Exports
-from raftkv.tiered.garbage import GRACE_MS, Holds
 from tests.unit.service.test_watches import write
 from tests.unit.test_budget import BUSY
 

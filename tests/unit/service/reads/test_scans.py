@@ -8,10 +8,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from raftkv.api.rest.keyspace.ranges import ListedRange
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, GetRange, KeepHistory, Put
-from raftkv.rest.keyspace.ranges import ListedRange
 from raftkv.service.reads import scans
 
 KEYS = st.text("ab/", min_size=1, max_size=5).map(str.encode)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.api.telemetry.alarms import _capacity_alarms
+from raftkv.api.pipeline.telemetry.alarms import _capacity_alarms
 from raftkv.errors import Overloaded
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Delete, DeletePrefix, Increment, Put, RevokeToken, Transaction

@@ -1,0 +1,294 @@
+"""Decodes the JSON of a transaction, from the parts in `bodies.py`. PURE (no I/O).
+
+    {"compare": [{"key": "a", "target": "version", "op": "==", "value": 1}],
+     "success": [{"put": {"key": "a", "value": "x"}}, {"delete": {"prefix": "b/"}}],
+     "failure": [{"txn": {…}}]}
+
+msgspec checks the shape, against types that are built from the operations' parameters. The functions here
+check the rest, and build the command. `at` is the place in the body, for error messages.
+"""
+
+from __future__ import annotations
+
+from itertools import compress, repeat
+from operator import is_not
+from typing import TYPE_CHECKING, Any, Final, get_args
+
+import msgspec
+from msgspec import UNSET, UnsetType, defstruct
+from msgspec.structs import astuple
+
+from raftkv.api.rest.keyspace.bodies import (
+    ON_KEY,
+    TOP_LEVEL,
+    KeyBody,
+    StrictBody,
+    Text,
+    check_utf8,
+    decode_json,
+    key_operation,
+    members_of,
+    optional_bytes,
+    parse_arguments,
+    parse_key,
+)
+from raftkv.api.wire.parsing import decode_base64, lease_of, over_limit, quoted
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, BodyTooLarge
+from raftkv.kv.operations import RangeTransaction, Step, Transaction
+from raftkv.kv.operations.compare import Compare, CompareOperator, RangeCompare, RangeTarget
+from raftkv.kv.operations.operation import RangeOperation
+from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.kv.prefixes import prefix_end
+
+TRANSACTION_DEPTH_MAX = 8  # the limit on nested transactions
+
+# The range forms of the operations in `ON_KEY`.
+ON_RANGE: Final[dict[str, Any]] = {
+    kind.name: kind for kind in get_args(Step) if kind.name and issubclass(kind, RangeOperation)
+}
+
+
+class _RangeBody(KeyBody):
+    """One key, all keys with a prefix, or those from `start` on and below `end`."""
+
+    prefix: Text = UNSET
+    prefix_base64: Text = UNSET
+    start: Text = UNSET
+    start_base64: Text = UNSET
+    end: Text = UNSET
+    end_base64: Text = UNSET
+
+
+class CompareBody(_RangeBody, kw_only=True):
+    target: RangeTarget
+    op: CompareOperator = "=="
+    value: str | int | bool | UnsetType = UNSET
+    base64: Text = UNSET
+
+
+def _operation_body(name: str) -> type[msgspec.Struct]:
+    """Returns the type of the operation's member in the body."""
+    kind = ON_KEY[name]
+    if name not in ON_RANGE:
+        return defstruct(f"{kind.__name__}Body", members_of(kind.parameters).values(), bases=(KeyBody,))
+    members = members_of(ON_RANGE[name].parameters) | members_of(kind.parameters)
+    return defstruct(f"{kind.__name__}Body", members.values(), bases=(_RangeBody,))
+
+
+_OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY}
+
+# One optional member for each operation, of which exactly one must be given. mypy cannot follow `defstruct`.
+if TYPE_CHECKING:
+    OperationBody = Any
+else:
+    OperationBody = defstruct(
+        "OperationBody",
+        [
+            *((name, body | UnsetType, UNSET) for name, body in _OPERATION_BODIES.items()),
+            ("txn", "TransactionBody | UnsetType", UNSET),
+        ],
+        bases=(StrictBody,),
+        module=__name__,
+    )
+
+
+class TransactionBody(StrictBody):
+    compare: list[CompareBody] = msgspec.field(default_factory=list)
+    success: list[OperationBody] = msgspec.field(default_factory=list)
+    failure: list[OperationBody] = msgspec.field(default_factory=list)
+
+
+_transaction_decoder = msgspec.json.Decoder(TransactionBody)
+
+_RANGE = "key, prefix, or start and end, each as text or as NAME_base64"
+_OPERATIONS = f"one of {', '.join(OperationBody.__struct_fields__)}"
+# What a schema error lists as valid, by the last name in its path.
+_ALLOWED = {
+    TOP_LEVEL: "compare, success, failure",
+    "compare": f"{_RANGE}; target, op, value, base64",
+    "success": _OPERATIONS,
+    "failure": _OPERATIONS,
+    "target": ", ".join(get_args(RangeTarget)),
+    "op": "==, !=, < or >",
+    **{name: ", ".join(body.__struct_fields__) for name, body in _OPERATION_BODIES.items()},
+}
+
+
+def parse_transaction(body: bytes, limits: Limits) -> Transaction:
+    """Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
+    check_utf8(body, "body")
+    parsed = decode_json(_transaction_decoder, body, "body", _ALLOWED)
+    count = _count_within_depth(parsed, depth=1)
+    if count > limits.transaction_operations_max:
+        raise over_limit(
+            BodyTooLarge,
+            "body: the transaction has",
+            count,
+            limits,
+            "transaction_operations_max",
+            unit="compares and operations",
+        )
+    if not count:
+        raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
+    return _transaction(parsed, at="", limits=limits)
+
+
+def _count_within_depth(body: TransactionBody, depth: int) -> int:
+    """Counts compares and operations, including nested ones. Raises BadRequest if they nest too deeply."""
+    if depth > TRANSACTION_DEPTH_MAX:
+        raise BadRequest(f"body: transactions are nested more than {TRANSACTION_DEPTH_MAX} deep")
+    count = len(body.compare)
+    for operation in body.success + body.failure:
+        count += 1
+        if operation.txn is not UNSET:
+            count += _count_within_depth(operation.txn, depth + 1)
+    return count
+
+
+def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool = False) -> Transaction:
+    """Builds a plain `Transaction` if that suffices. Only a `RangeTransaction` can compare ranges, or be
+    `nested` in another."""
+    success = _branch(body.success, at + "success", limits)
+    failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
+    plain: list[Compare] = []
+    ranges: list[RangeCompare] = []
+    for number, compare_body in enumerate(body.compare):
+        compare = _compare(compare_body, f"{at}compare[{number}]", limits)
+        if isinstance(compare, Compare):
+            plain.append(compare)
+        else:
+            ranges.append(compare)
+    if ranges or nested:
+        return RangeTransaction(tuple(plain), success, failure, ranges=tuple(ranges))
+    return Transaction(tuple(plain), success, failure)
+
+
+def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[Step, ...]:
+    steps: list[Step] = []
+    for number, operation in enumerate(operations):
+        steps.append(_operation(operation, f"{at}[{number}]", limits))
+    return tuple(steps)
+
+
+def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
+    """Builds one step of a branch."""
+    payloads = astuple(body)
+    if body.put is not UNSET and payloads.count(UNSET) == len(payloads) - 1:  # the most common operation
+        return key_operation("put", body.put, at + ".put", limits)
+    # The names of the members that are set. Unlike a comprehension, this loop runs in C.
+    present = list(compress(OperationBody.__struct_fields__, map(is_not, payloads, repeat(UNSET))))
+    if len(present) != 1:
+        raise BadRequest(f"{at}: it has {len(present)} operations; expected {_OPERATIONS}")
+    (name,) = present
+    payload, at = getattr(body, name), f"{at}.{name}"
+    if name == "txn":
+        return _transaction(payload, f"{at}.", limits, nested=True)
+    if name in ON_RANGE:
+        return _key_or_range_operation(name, payload, at, limits)
+    return key_operation(name, payload, at, limits)
+
+
+def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Limits) -> Any:
+    """Builds an operation that has both forms. It applies to a range unless it names a key."""
+    start, end = _range(payload, at, limits, narrows=name != "delete")
+    if optional_bytes(payload, "key", at) is None:
+        ranged = ON_RANGE[name]
+        return ranged.of(start, end, parse_arguments(payload, ranged.parameters, at, limits), limits)
+    for parameter in ON_RANGE[name].parameters:
+        is_given = getattr(payload, parameter.name) not in (UNSET, False, parameter.default)
+        if is_given and parameter not in ON_KEY[name].parameters:
+            raise BadRequest(
+                f"{at}.{parameter.name}: applies only to ranges; use it with prefix, or start and end"
+            )
+    return key_operation(name, payload, at, limits)
+
+
+def _range(body: _RangeBody, at: str, limits: Limits, *, narrows: bool = True) -> tuple[bytes, bytes | None]:
+    """Returns the bounds of `start <= key < end`. An `end` of None is unbounded.
+
+    `start` and `end` narrow a prefix, as in a list. Without `narrows`, they raise BadRequest instead, as in
+    `DELETE /v1/kv`. So does a `key` that another member excludes. A redundant member is always accepted.
+    """
+    # Most bodies name only a key. Decoding their absent members would slow down small transactions.
+    if (
+        body.key is not UNSET
+        and body.prefix is body.start is body.end is UNSET
+        and body.prefix_base64 is body.start_base64 is body.end_base64 is UNSET
+    ):
+        key = parse_key(body, at, limits)
+        return key, key + b"\0"
+    prefix = optional_bytes(body, "prefix", at)
+    lower, upper = optional_bytes(body, "start", at), optional_bytes(body, "end", at) or None
+    end: bytes | None
+    if optional_bytes(body, "key", at) is not None:
+        start = parse_key(body, at, limits)
+        end, narrows = start + b"\0", False
+        if prefix and not start.startswith(prefix):
+            raise _conflict(f"{at}.prefix")
+    elif prefix is not None:
+        start, end = prefix, prefix_end(prefix)
+    elif lower is not None:
+        return lower, upper
+    else:
+        raise BadRequest(f"{at}: names no key; expected one of {_RANGE}")
+    if lower is None and upper is None:
+        return start, end
+    low, high = max(start, lower or b""), min(filter(None, (end, upper)), default=None)
+    if not narrows and (low, high) != (start, end):
+        raise _conflict(f"{at}.start" if low != start else f"{at}.end")
+    if high is not None and low >= high:
+        return start + b"\0", start + b"\0"  # An empty range within the prefix needs no other permission.
+    return low, high
+
+
+def _conflict(at: str) -> BadRequest:
+    return BadRequest(
+        f"{at}: it would be ignored, although it excludes keys that are selected; give only one of key, "
+        "prefix, or start and end"
+    )
+
+
+def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
+    """Builds a comparison. `Compare` does not support the target `lease`, so that becomes a `RangeCompare` on
+    a range of one key."""
+    target, value = body.target, _expected_value(body, at)
+    names_key = body.key is not UNSET or body.key_base64 is not UNSET
+    start, end = _range(body, at, limits)
+    if names_key and target != "lease":
+        return Compare(start, target, body.op, value)
+    return RangeCompare(start, end, target, body.op, value)
+
+
+def _expected_value(body: CompareBody, at: str) -> bytes | bool | int:
+    """Returns the value to compare the target with, in the target's type."""
+    expected: object = body.value
+    if not isinstance(body.base64, UnsetType):
+        if body.target != "value" or not isinstance(body.value, UnsetType):
+            raise BadRequest(f"{at}.base64: replaces value, and is valid only for target value")
+        return decode_base64(body.base64, at + ".base64")
+    if body.target in ("value", "lease"):
+        if not isinstance(expected, str):
+            raise BadRequest(f"{at}.value: must be a string (or use base64), not {_describe(expected)}")
+        if body.target == "lease":
+            means_no_lease = not expected.strip("0")
+            return 0 if means_no_lease else lease_of(expected, at + ".value")
+        return expected.encode()
+    if body.target == "exists":
+        if not isinstance(expected, bool):
+            raise BadRequest(f"{at}.value: must be true or false, not {_describe(expected)}")
+        if body.op not in ("==", "!="):
+            raise BadRequest(f"{at}.op: must be == or != for target exists, not {body.op}")
+        return expected
+    if isinstance(expected, bool) or not isinstance(expected, int) or not 0 <= expected <= INTEGER_MAX:
+        raise BadRequest(
+            f"{at}.value: must be an integer from 0 to {INTEGER_MAX} for target {body.target}, not "
+            f"{_describe(expected)}"
+        )
+    return expected
+
+
+def _describe(value: object) -> str:
+    if isinstance(value, UnsetType):
+        return "nothing"
+    return str(value).lower() if isinstance(value, bool) else quoted(str(value))

@@ -1,0 +1,452 @@
+"""Restores a state from a backup store into memory, or fails and names the nearest restorable states.
+
+    a snapshot  ──►  every range of the log after it, in order  ──►  an entry, a revision or a time
+
+`timeline.py` translates a time into a log entry, and `replay.py` reaches an entry or a revision. The normal
+state machine replays the log, one command at a time, so that a restore can stop at a revision inside an
+entry. An alternative that an error names has itself been restored, so the advice is known to work.
+
+`recover` takes the access tokens from the latest state in the store, so that revoked ones stay revoked
+(`tokens.py`). `History.state` keeps those of the restore point.
+
+A *state* is the cluster's data at one log index, and a restore turns one into a cluster with a new id. One
+store may hold the backups of many clusters, and `survey.py` says which of them is current.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final, TypeVar
+
+from raftkv.backup.layout.markers import successor_of
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.reading.changes import Changes
+from raftkv.backup.reading.moments import AmbiguousTime, NotRestorable, RestorePoint, text_of
+from raftkv.backup.reading.replay import Base, Progress, Replay, Replayer, Reporter
+from raftkv.backup.reading.survey import Survey
+from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.timeline import Timeline
+from raftkv.backup.reading.tokens import staleness_of, tokens_at
+from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMissing
+from raftkv.kv.machine import Machine
+from raftkv.kv.tokens import TokenTable
+from raftkv.levels import FIRST_LEVEL
+from raftkv.model import Member
+from raftkv.storage.snapshot.codec import Manifest, time_of
+from raftkv.storage.snapshot.conversion import omitted_from
+
+LATEST: Final = "latest"
+READS_MAX: Final = 3  # attempts, in case retention removes data while it is being read
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The state to restore: a snapshot, a revision, a time or a log index. The default is the latest state.
+    `tokens_index` is the log index to take the tokens from, by default the last one in the store.
+    """
+
+    snapshot: str = LATEST
+    cluster: str = ""  # the source cluster's id or a prefix of it; required if the store has several
+    to_revision: int | None = None
+    to_time_ms: int | None = None
+    to_index: int | None = None
+    tokens_index: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Recovered:
+    """A restored state, and how it was reached."""
+
+    machine: Machine
+    term: int  # The term of the last restored entry.
+    cluster: str
+    snapshot: Manifest | None  # None if the log was replayed from its first entry
+    entries: int  # how many were replayed after the snapshot
+    ranges: int  # how many ranges they came from
+    time_ms: int  # the Unix time by which the last of them was written, or 0 if there were none
+    target: Target  # reproduces this state, even after the store has grown
+    # The protocol level and the revision that the old cluster is known to have reached, even after this
+    # state.
+    source_level: int = FIRST_LEVEL
+    source_revision: int = 0
+    source_members: tuple[Member, ...] = ()  # its latest members, if they are known
+    damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was skipped
+    other_history_index: int = (
+        0  # If the latest state was requested, where another history in the store ends.
+    )
+
+    @property
+    def last_write_ms(self) -> int:
+        """The Unix time of the last restored entry, or of the snapshot if no entry follows it."""
+        return self.time_ms or (0 if self.snapshot is None else self.snapshot.time_ms)
+
+
+_Result = TypeVar("_Result")
+
+
+def recover(
+    store: BackupStore,
+    target: Target,
+    report: Reporter = lambda _: None,
+    progress: Progress = lambda *_: None,
+    on_unreadable: Callable[[tuple[str, int]], None] = lambda _: None,
+    *,
+    new_cluster: str = "",
+) -> Recovered:
+    """`on_unreadable` gets the cluster and the index of each snapshot or entry that could not be read. Raises
+    NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
+    damage: list[str] = []  # from all attempts, each of which has a new History
+
+    def attempt(history: History) -> Recovered:
+        try:
+            return history.recover(target)
+        finally:
+            damage.extend(history.damage)
+            for index in history.unreadable:
+                on_unreadable((history.cluster, index))
+
+    recovered = read_history(store, target.cluster, attempt, report, progress, new_cluster=new_cluster)
+    return replace(recovered, damage=tuple(damage))
+
+
+def read_history(
+    store: BackupStore,
+    cluster: str,
+    read: Callable[[History], _Result],
+    report: Reporter = lambda _: None,
+    progress: Progress = lambda *_: None,
+    *,
+    new_cluster: str = "",
+) -> _Result:
+    """Calls `read` with the cluster's history, and retries if retention removed data meanwhile. Raises
+    whatever `read` and `choose_cluster` raise.
+    """
+    cluster = choose_cluster(store, cluster, only_reads=True)
+    warn_if_superseded(store, cluster, report, new_cluster)
+    for retries_left in reversed(range(READS_MAX)):
+        history = History(store, cluster, report, progress)
+        try:
+            return read(history)
+        except (NotRestorable, SnapshotDamaged, SnapshotMissing):
+            if not retries_left or history.is_current():
+                raise
+            report("retention has removed some of what was being read: starting again")
+    raise AssertionError("unreachable")
+
+
+def clusters_in(store: BackupStore) -> list[str]:
+    """Raises SnapshotMissing if there is none."""
+    if clusters := store.clusters():
+        return clusters
+    if store.id() is None:
+        raise SnapshotMissing(
+            f"backup store not found at {store.url}, so there is no snapshot and no log: is the URL correct, "
+            "and is the store mounted?"
+        )
+    raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
+
+
+def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False) -> str:
+    """Returns the one cluster whose id starts with `prefix`. Raises SnapshotMissing or BadRequest.
+
+    A command that `only_reads` gets the current one of several (`Survey.defaults`). A command that writes
+    must not guess: someone who is cleaning up after a copy would delete the original's backups.
+    """
+    clusters = clusters_in(store)
+    named = [cluster for cluster in clusters if cluster.startswith(prefix)]
+    if not named:
+        raise SnapshotMissing(
+            f"{store.url} has no backup of a cluster {prefix}; it has {', '.join(clusters)}"
+        )
+    if len(named) == 1:
+        return named[0]
+    survey = read_survey(store)
+    named = [cluster for cluster in survey.stored if cluster.startswith(prefix)]
+    if only_reads and len(defaults := survey.defaults(named)) == 1:
+        return defaults[0]
+    # Members that lose every disk start an empty cluster, whose backup must not head the list.
+    backups = [survey.backup(each) for each in named]
+    backups.sort(key=lambda each: (each.has_writes, each.last_time_ms, each.cluster), reverse=True)
+    listing = ", ".join(_describe(survey, each) for each in backups)
+    raise BadRequest(
+        f"{store.url} contains {len(named)} clusters: {listing}. Choose one with --cluster ID. `raftkv "
+        f"backup status {store.options}` lists their backups"
+    )
+
+
+def _describe(survey: Survey[Timeline], backup: Timeline) -> str:
+    extent = f"until {text_of(backup.last_time_ms)}" if backup.has_writes and backup.last_time_ms else "empty"
+    return f"{backup.cluster} ({extent})" + (" (a copy)" if survey.originals(backup.cluster) else "")
+
+
+def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter, new_cluster: str = "") -> None:
+    """Reports each sign that the data in use is elsewhere. Otherwise, a scheduled drill that still names the
+    old store or cluster after a recovery would keep passing silently.
+
+    `new_cluster` is the one being restored. It is no such sign, although its first members may be running.
+    """
+    if url := successor_of(store.for_restore(), cluster):
+        report(f"WARNING: the cluster has moved to {url}, and only that store has later changes")
+    survey = read_survey(store)
+    for other in survey.stored:
+        original = survey.facts[other].original
+        if other == cluster and original:
+            report(f"note: cluster {cluster} is a copy of {original}")
+        elif original == cluster and other != new_cluster:
+            report(f"note: reading cluster {cluster}. For its copy, pass --cluster {other}")
+    for other in survey.successors(cluster):
+        if other == new_cluster:
+            continue
+        report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
+        with suppress(RaftkvError):
+            own_ms, other_ms = (survey.backup(each).last_time_ms for each in (cluster, other))
+            if other_ms < own_ms:
+                report(
+                    f"note: the successor's backup ends at {text_of(other_ms)}, but this cluster's continues "
+                    f"until {text_of(own_ms)}. Do not use the successor if it was abandoned or only a test"
+                )
+
+
+class History(Timeline):
+    """Restores any state in one cluster's backups. `report` gets remarks and warnings for the operator."""
+
+    def __init__(
+        self,
+        store: BackupStore,
+        cluster: str,
+        report: Reporter = lambda _: None,
+        progress: Progress = lambda *_: None,
+    ) -> None:
+        super().__init__(store, cluster)
+        self._report = report
+        self._progress = progress
+        self.damage: list[str] = []  # what is wrong with each snapshot that was skipped so far
+        self._other_history_index = 0
+
+    def recover(self, target: Target) -> Recovered:
+        """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
+        if staleness := staleness_of(self):
+            self._report(f"WARNING: the newest snapshot may be stale: {staleness}")
+        recovered = self.state(target)
+        if recovered.snapshot is not None and (omitted := omitted_from(recovered.snapshot)):
+            self._report(f"WARNING: an older raftkv command saved this backup, without any {omitted}")
+        machine, tokens_index = recovered.machine, target.tokens_index or self.last_index
+        tokens = tokens_at(
+            self,
+            tokens_index,
+            machine,
+            self._report,
+            on_damage=self._note_damage,
+            ends_inside_entry=recovered.target.to_revision is not None,
+            is_other_history=self.is_other_history(machine.epochs, machine.applied_index),
+        )
+        revoked = machine.tokens.replace(tokens)
+        if revoked:
+            self._report(f"tokens: {revoked} that were revoked since stay revoked")
+        last = self.last_membership()
+        return replace(
+            recovered,
+            target=replace(recovered.target, tokens_index=tokens_index),
+            source_level=FIRST_LEVEL if last is None else last.level,
+            source_members=() if last is None else last.members,
+            source_revision=self.last_revision,
+            damage=tuple(self.damage),
+        )
+
+    def state(self, target: Target, earlier: Recovered | None = None) -> Recovered:
+        """Restores the target with the tokens of its own time, so use the result only for reading.
+
+        If no snapshot lies between `earlier` and the target, the machine of `earlier` is advanced in place,
+        so take a view of it first. Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged or
+        StoreUnavailable.
+        """
+        base = None
+        if earlier is not None and earlier.target.to_revision is None:  # Otherwise it ends inside an entry.
+            base = Base(earlier.machine, earlier.term, earlier.snapshot)
+        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, earlier=base)
+        return self._state(target, replayer)
+
+    def search(self, target: Target, changes: Changes) -> Iterator[Recovered]:
+        """Replays the log before the target, one snapshot interval at a time, newest first.
+
+        After each interval, `changes` has its changes. Raises like `state`. After the first interval,
+        NotRestorable says why older ones can't be searched.
+        """
+        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, changes=changes)
+        recovered = self._state(target, replayer)
+        yield recovered
+        while recovered.snapshot is not None:
+            recovered = self._recovered(replayer.up_to_snapshot(recovered.snapshot.index))
+            yield recovered
+
+    def newest_tokens(self, snapshot: Manifest | None = None) -> TokenTable:
+        """Returns the latest tokens in the history of a snapshot, or else of the latest state. Raises like
+        `state`."""
+        last = self.last_index
+        if snapshot is not None:
+            is_other = self.is_other_history(snapshot.epochs or (), snapshot.index)
+        else:
+            is_other = self.diverged_snapshot is not None and self.diverged_snapshot.index == last
+        return tokens_at(
+            self, last, Machine(), self._report, on_damage=self._note_damage, is_other_history=is_other
+        )
+
+    def _note_damage(self, problem: str) -> None:
+        self.damage.append(problem)
+        self._report(f"DAMAGED: {problem}")
+
+    def _state(self, target: Target, replayer: Replayer) -> Recovered:
+        try:
+            return self._recovered(self._reach(target, replayer))
+        except NotRestorable as error:
+            self._report("this state can't be restored: looking for the nearest ones that can")
+            reason = error.reason + self._name_other_cluster(target)
+            raise NotRestorable(reason, self._confirmed(error.nearest, replayer)) from error
+
+    def _name_other_cluster(self, target: Target) -> str:
+        """Returns a sentence on where else to find a revision or a time, or "". A restore splits the data's
+        history between two clusters, and users rarely know which side of it they are asking for.
+
+        Only a successor continues this history, and only a predecessor precedes it. A copy or an unrelated
+        cluster may have the same time or revision, but with other data."""
+        if target.to_revision is not None:
+            is_later = target.to_revision > self.last_revision
+        elif target.to_time_ms is not None:
+            is_later = target.to_time_ms > self.last_time_ms
+        else:
+            return ""
+        stored = self.store.clusters()
+        related = read_survey(self.store).successors(self.cluster) if is_later else self.predecessors()
+        for cluster in related:
+            with suppress(RaftkvError):
+                if cluster in stored:
+                    History(self.store, cluster)._check_restorable(target)
+                    relation = "successor" if is_later else "predecessor"
+                    return f". Its {relation} has that state: pass --cluster {cluster}"
+        if elsewhere := [cluster for cluster in related if cluster not in stored]:
+            return f". For a state of its predecessor {elsewhere[0]}, use that cluster's backup store"
+        return ""
+
+    def _check_restorable(self, target: Target) -> None:
+        self._reach(target, Replayer(self, self._report, self._progress, on_damage=self._note_damage))
+
+    def _confirmed(self, nearest: Sequence[RestorePoint], replayer: Replayer) -> list[RestorePoint]:
+        """Returns the states that really can be restored. The log before a candidate may have a gap
+        or be damaged, and the failed attempt then yields further candidates.
+        """
+        confirmed = []
+        indexes = [point.index for point in nearest] or [self.last_index]
+        for index in indexes:  # the list grows during the loop
+            if self.lacks_values(index):
+                indexes += [point.index for point in self.around(index) if point.index not in indexes]
+                continue
+            try:
+                point = _dated_point(replayer.at_index(index))
+                confirmed.append(point if self.accepts(point.time_ms) else replace(point, time_ms=0))
+            except NotRestorable as error:
+                indexes += [point.index for point in error.nearest if point.index not in indexes]
+            except (SnapshotDamaged, SnapshotMissing):
+                continue
+        return confirmed
+
+    def _reach(self, target: Target, replayer: Replayer) -> Replay:
+        snapshot = None if target.snapshot == LATEST else target.snapshot
+        ways = (snapshot, target.to_revision, target.to_time_ms, target.to_index)
+        if len([way for way in ways if way is not None]) > 1:
+            raise BadRequest(
+                "specify the state in only one way: a snapshot, a revision, a time or a log entry"
+            )
+        if snapshot is not None:
+            return replayer.from_snapshot(snapshot)
+        if target.to_revision is not None:
+            return self._at_revision(target.to_revision, replayer)
+        if target.to_time_ms is not None:
+            return self._at_time(target.to_time_ms, replayer)
+        if target.to_index is not None:
+            return replayer.at_index(target.to_index)
+        return self._latest(replayer)
+
+    def _at_time(self, time_ms: int, replayer: Replayer) -> Replay:
+        """If every position that a time may mean has the same revision, they all have the same keys. The
+        first one is chosen, because it has nothing that was written later."""
+        try:
+            return replayer.at_index(self.index_at(time_ms))
+        except AmbiguousTime as error:
+            first, last = error.candidates
+            with suppress(NotRestorable):
+                if self.is_restorable(first) and self._revision_at(first) == self._revision_at(last):
+                    return replayer.at_index(first)
+            raise
+
+    def _revision_at(self, index: int) -> int:
+        """Returns the revision after an entry. If that state is lost, the next snapshot gives an upper bound.
+        Raises NotRestorable."""
+        for snapshot in self.snapshot_points():
+            if snapshot.index == index or (snapshot.index > index and not self.is_restorable(index)):
+                return snapshot.revision
+        replayer = Replayer(self, lambda _: None, self._progress, on_damage=lambda _: None)
+        return replayer.at_index(index).machine.revision
+
+    def _at_revision(self, revision: int, replayer: Replayer) -> Replay:
+        """Reaches a state with this revision, preferring one whose offloaded values still exist.
+
+        Several log entries can have the same revision, because values move between the store's objects
+        without a new one. The first such state may need an object that is gone, while a later one is
+        restorable.
+        """
+        replay = replayer.at_revision(revision)
+        if self.lacks_values(replay.machine.applied_index):
+            for later in self.around(replay.machine.applied_index)[-1:]:
+                if later.revision in (revision, 0):
+                    with suppress(NotRestorable):
+                        if (other := replayer.at_index(later.index)).machine.revision == revision:
+                            return other
+        return replay
+
+    def _latest(self, replayer: Replayer) -> Replay:
+        if self.last_index == 0:
+            raise SnapshotMissing("the backup store contains no snapshot and no log of this cluster")
+        replay = replayer.at_index(self.last_index)
+        self._other_history_index = replayer.skipped_index
+        if self.newest is not None and self.is_other_history(replay.machine.epochs, self.last_index):
+            self._other_history_index = self.newest.last
+        if self._other_history_index:
+            self._report(
+                "WARNING: the backup store also has another history of this cluster, as after a rollback of "
+                f"its disks. To restore that one, pass --to-index {self._other_history_index}"
+            )
+        if self.end_is_unknown and self.catalogue.written_by_format > 1:  # Format 1 never records the end.
+            gone = f"{self.cluster}.log is gone, so the end of the log is unknown"
+            raise NotRestorable(f"{gone}: newer entries may have been there", [replay.point])
+        if self.end_is_unknown:
+            self._report("the release that wrote this store did not say where the log ends: it ends here")
+        elif self.newest is not None and self.newest.range.head.format > 1 and not self.as_of_ms:
+            self._report("WARNING: the leader had not sent all of its log yet: newer writes may be missing")
+        return replay
+
+    def _recovered(self, replay: Replay) -> Recovered:
+        if replay.ends_inside_entry:
+            target = Target(cluster=self.cluster, to_revision=replay.machine.revision)
+        else:
+            target = Target(cluster=self.cluster, to_index=replay.machine.applied_index)
+        return Recovered(
+            machine=replay.machine,
+            term=replay.term,
+            cluster=self.cluster,
+            snapshot=replay.snapshot,
+            entries=replay.entries,
+            ranges=replay.ranges,
+            time_ms=replay.time_ms,
+            target=target,
+            damage=tuple(self.damage),
+            other_history_index=self._other_history_index,
+        )
+
+
+def _dated_point(replay: Replay) -> RestorePoint:
+    """Returns where a replay has ended. If no entry gave it a time, the time is its snapshot's."""
+    if not replay.time_ms and replay.snapshot is not None:
+        return replace(replay.point, time_ms=time_of(replay.snapshot.id))
+    return replay.point

@@ -1,0 +1,127 @@
+"""Reads the facts on which `--auto-restore` decides (`raftkv/restore/automatic.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv.backup.buckets.bucket import RECORD, layers_of
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.markers import load_move
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.survey import Survey
+from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.timeline import Timeline
+from raftkv.backup.reading.tokens import staleness_of
+from raftkv.backup.tiered.objects import parse_part_name
+from raftkv.errors import RaftkvError
+from raftkv.restore.automatic import Current, Inspection
+from raftkv.restore.later_writes import OpenStore
+from raftkv.restore.restore_plan import automatic_plan
+from raftkv.restore.source_check import LossPolicy, SourceCheck
+
+_LOST_MIRROR = "If the mirror is permanently lost, start the nodes without --mirror"
+
+
+def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", instance: str = "") -> Inspection:
+    """`instance` is the ID of this node's disk. Raises RaftkvError if the store can't be read."""
+    with open_store(url) as store:
+        survey = read_survey(store)
+        clusters, doubts, mirror_id = _clusters_with_backups(store, survey, instance), [], None
+        if not clusters and store.id() is None and store.bucket.load(RECORD) is not None:
+            doubts.append(f"the list of clusters in {store.url} is damaged")
+        if store.id() is not None:
+            doubts += _unfinished_copies(store, survey, has_backups=bool(clusters))
+        if mirror_url:
+            try:
+                with open_store(mirror_url) as mirror:
+                    mirror_id = mirror.id()
+                    if not clusters and mirror.clusters():
+                        doubts.append(
+                            f"{store.url} has no backup, but its mirror {mirror.url} has: check that the "
+                            "backup store is mounted"
+                        )
+                    elif not clusters:
+                        _check_mounted(mirror)
+            except RaftkvError as error:
+                doubts.append(f"the mirror may have later writes, but can't be read: {error}. {_LOST_MIRROR}")
+        if not clusters and not doubts:
+            _check_mounted(store)
+        candidates = survey.candidates(clusters)
+        current = [cluster for cluster, rivals in candidates.items() if not rivals]
+        if doubts or len(current) != 1:
+            competing = set(candidates).union(*candidates.values()) or clusters
+            return Inspection(store.options, competing=competing, doubts=tuple(doubts))
+        found = _examine(store, current[0], url, open_store, mirror_url, is_mirror_empty=mirror_id is None)
+        return Inspection(store.options, found)
+
+
+def _unfinished_copies(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[str]:
+    """A move and a new mirror copy all offloaded values first, and only then does the store list the cluster.
+    Beside a backup, values alone mean nothing, because a restore that has not finished leaves them too."""
+    names = store.bucket.names("")
+    moved = {name.removesuffix(".move") for name in names if name.endswith(".move")}
+    with_values = set() if has_backups else {part.cluster for part in map(parse_part_name, names) if part}
+    for cluster in sorted((moved | with_values) - set(survey.stored)):
+        previous = load_move(store, cluster).document.needed
+        if (previous or cluster in with_values) and not survey.successors(cluster):
+            source = previous[0].url if previous else "the store that it came from"
+            yield (
+                f"{store.url} has an unfinished copy of cluster {cluster}. To restore that cluster, set "
+                f"--snapshots to {source}. Otherwise, delete the copy with `raftkv backup remove-cluster "
+                f"{cluster} {store.options} --delete-values`"
+            )
+
+
+def _check_mounted(store: BackupStore) -> None:
+    """A missing pool or bucket fails every read, whereas an unmounted directory reads as empty."""
+    *_, bucket = layers_of(store.bucket)
+    if isinstance(bucket, DirectoryBucket) and store.id() is None:
+        bucket.check_mounted()
+
+
+def _clusters_with_backups(store: BackupStore, survey: Survey[Timeline], instance: str) -> list[str]:
+    return [
+        cluster
+        for cluster in survey.stored
+        if survey.originals(cluster).isdisjoint(survey.stored)
+        and not _is_unfinished_restore(store, survey.backup(cluster), instance)
+    ]
+
+
+def _is_unfinished_restore(store: BackupStore, backup: Timeline, instance: str) -> bool:
+    """Whether an automatic restore was interrupted while it uploaded the cluster's first snapshot, so that
+    the cluster has never run. Having no backup doesn't prove that, because the backup may have been lost."""
+    plan = automatic_plan(store.bucket, backup.cluster)
+    if plan is None or backup.last_index or backup.catalogue.log:
+        return False
+    is_for_this_disk = instance in dict(plan.membership.instances).values()
+    return is_for_this_disk or any(upload.state == "uploading" for upload in backup.catalogue.uploads)
+
+
+def _examine(
+    store: BackupStore,
+    cluster: str,
+    url: str,
+    open_store: OpenStore,
+    mirror_url: str,
+    *,
+    is_mirror_empty: bool,
+) -> Current:
+    """Whatever would stop a strict restore, or cause a warning there, is a doubt."""
+    backup, doubts, warnings = History(store, cluster), list[str](), list[str]()
+    if (membership := backup.last_membership()) is None:
+        return Current(cluster)
+    if mirror_url and is_mirror_empty and membership.copies:
+        doubts.append(f"its mirror was not found: check that it is mounted. {_LOST_MIRROR}")
+    policy = LossPolicy(is_strict=True, other_stores=(mirror_url,), warn=warnings.append)
+    check = SourceCheck(store, url, Target(cluster=cluster), lambda _: None, is_drill=False)
+    check.find_possible_losses(url, policy, open_store)
+    doubts += filter(None, (*check.losses, *warnings, staleness_of(backup)))
+    tokens = backup.newest_tokens()
+    return Current(
+        cluster,
+        members=membership.members,
+        needs_auth_flag=tokens.has_tokens and not tokens.state.enabled,
+        doubts=tuple(dict.fromkeys(doubts)),
+    )

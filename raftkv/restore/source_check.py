@@ -1,0 +1,166 @@
+"""Stops a restore that would discard writes without consent.
+
+Those writes may be in another cluster (`branches.py`). If the source is a download or a mirror, they may also
+be in the same cluster's backup store (`later_writes.py`).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from raftkv.backup.layout.markers import successor_of
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.reading.recovery import Target, choose_cluster
+from raftkv.backup.reading.survey import Relation
+from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.timeline import Timeline
+from raftkv.errors import BadRequest, RaftkvError
+from raftkv.restore.branches import advice, has_taken_over
+from raftkv.restore.later_writes import (
+    OpenStore,
+    OwnLog,
+    in_backup,
+    location_of,
+    log_end_of,
+    search_stores,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LossPolicy:
+    """The options `--strict` and `--accept-loss` of a restore."""
+
+    is_strict: bool = False
+    accepted_revision: int | None = None
+    other_stores: tuple[str, ...] = ()  # A strict restore compares these too, if it can.
+    warn: Callable[[str], None] = lambda _: None  # It is told of the stores that could not be compared.
+
+
+class SourceCheck:
+    """Collects the writes that a restore of `target` from the store at `url` would discard."""
+
+    def __init__(
+        self, source: BackupStore, url: str, target: Target, report: Callable[[str], None], *, is_drill: bool
+    ) -> None:
+        self._source, self._url, self._report, self._is_drill = source, url, report, is_drill
+        cluster = choose_cluster(source, target.cluster, only_reads=True)
+        self._survey = read_survey(source)
+        self._own, self._ancestors = self._survey.backup(cluster), self._survey.lineage(cluster) - {cluster}
+        self._wants_newest = target == Target(cluster=target.cluster)
+        self.losses: dict[str, int] = {}  # the revision that accepts each
+
+    def find_evident_losses(self) -> None:
+        """Counts a branch only if the restore asks for the newest state, and this cluster evidently does not
+        have it. A scheduled drill must not fail because of an abandoned restore. But it does fail after an
+        automatic one, even before the first write, because nobody has pointed it at the new cluster."""
+        replacement = self._survey.replacement(self._own.cluster) if self._is_drill else None
+        for relation, branch, text in self._branches(self._source, self._url, on_unreadable=lambda _: None):
+            if self._wants_newest and (
+                branch.cluster == replacement or has_taken_over(relation, branch, self._own)
+            ):
+                self.losses[text] = branch.last_revision
+            elif relation is not Relation.SUCCESSOR:  # Every read of a backup warns of those.
+                self._report(f"WARNING: {text}")
+
+    def find_possible_losses(self, new_url: str, policy: LossPolicy, open_store: OpenStore) -> None:
+        """Counts every branch and every later backup, in all stores that can be found.
+
+        The source and the new cluster's store must be readable. Any other only causes a warning, because the
+        loss of the cluster's store is the usual reason to restore a download or a mirror.
+        """
+        own, searched = self._own, set[str]()
+
+        def compare(store: BackupStore, url: str) -> None:
+            if url.rstrip("/") not in searched:
+                searched.add(url.rstrip("/"))
+                self._compare(store, url, policy.warn)
+
+        compare(self._source, self._url)
+        with open_store(new_url) as store:  # If this restore has run before, its cluster has backed up there.
+            compare(store, new_url)
+        if moved_to := successor_of(own.store, own.cluster):
+            self._add_unchecked(f"the cluster has moved to {moved_to}: restore from that backup store")
+        membership = own.last_membership()
+        stores = None if membership is None else membership.stores
+        urls = [url for url in (self._url, new_url, *policy.other_stores) if url]
+        primary = "" if stores is None else stores.primary.url
+        if _can_locate(primary) and primary not in map(location_of, urls):
+            urls.append(primary)
+        missed = search_stores(own.cluster, stores, urls, open_store, compare)
+        if stores is None or not self._wants_newest:
+            return
+        # A mirror has only what the primary had. The two may have the same location, in two Ceph clusters.
+        optional = {location_of(mirror.url) for mirror in stores.copies}
+        if self._source.id() != stores.primary.id:
+            optional.discard(location_of(stores.primary.url))
+        for location in sorted(missed.keys() - optional):
+            policy.warn(
+                f"{location} may have later writes than this backup, but could not be compared. Unless it is "
+                "lost, check it with `raftkv backup status --from URL` before you start a restored cluster"
+            )
+
+    def require_consent(self, accepted_revision: int | None) -> None:
+        """Raises BadRequest unless the revision covers every loss that was found."""
+        if not self.losses:
+            return
+        revision = max(self.losses.values())
+        if accepted_revision is not None and accepted_revision >= revision:
+            self._report(
+                f"accepted: the loss of the writes that this backup is missing, up to revision {revision}"
+            )
+            return
+        problem = "may be missing writes" if self._own.has_writes else "has no writes"
+        raise BadRequest(
+            f"the backup of cluster {self._own.cluster} {problem}:\n"
+            + "".join(f"  {loss}\n" for loss in self.losses)
+            + "To discard those writes, stop any clients that still write there, and run `raftkv backup "
+            f"restore` or `raftkv backup drill` with --accept-loss {revision}\n"
+            "To use this backup without replacing any cluster, add --copy. Nothing was changed."
+        )
+
+    def _compare(self, store: BackupStore, url: str, warn: Callable[[str], None]) -> None:
+        only_warns = self._is_drill and store is not self._source  # A drill tests only its source.
+        for _, branch, text in self._branches(store, url, warn if only_warns else self._add_unchecked):
+            if only_warns:
+                warn(f"a strict restore of this backup needs --accept-loss, because {text}")
+            else:
+                self.losses[text] = branch.last_revision
+        # Whoever names a restore point has chosen to discard this cluster's writes after it.
+        cluster = self._own.cluster
+        if store is self._source or not self._wants_newest or cluster not in store.clusters():
+            return
+        try:
+            # The source is read last. While the cluster runs, its mirror or the same store under another name
+            # would otherwise seem to be ahead of it.
+            other, source = Timeline(store, cluster), Timeline(self._source, cluster)
+            own = OwnLog(log_end_of(source), source.last_index, source.last_revision)
+            for later in in_backup(own, other, url, warn):
+                text = f"it ends at revision {own.revision}, but {store.url} {later.advice}"
+                if self._is_drill:  # Every download and mirror of a cluster that accepts writes is behind.
+                    warn(f"a strict restore of this backup needs --accept-loss, because {text}")
+                else:
+                    self.losses[text] = later.revision
+        except RaftkvError as error:  # That damage may be why another source was chosen.
+            warn(f"{store.url} may have later writes than this backup, but could not be compared: {error}")
+
+    def _branches(
+        self, store: BackupStore, url: str, on_unreadable: Callable[[str], None]
+    ) -> Iterator[tuple[Relation, Timeline, str]]:
+        own, survey = self._own, self._survey if store is self._source else read_survey(store)
+        for other, relation in survey.branches(
+            own.cluster, self._ancestors, own.last_revision, on_unreadable, own
+        ):
+            branch = survey.backup(other)
+            yield relation, branch, f"cluster {other} {advice(relation, branch, url)}"
+
+    def _add_unchecked(self, problem: str) -> None:
+        self.losses[problem] = self._own.last_revision
+
+
+def _can_locate(recorded_url: str) -> bool:
+    """Whether this machine's settings complete the URL. A bucket's name alone may belong to any provider."""
+    if recorded_url.startswith("s3:"):
+        return bool(os.environ.get("AWS_ENDPOINT_URL"))
+    return recorded_url.startswith("rados:")

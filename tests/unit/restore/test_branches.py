@@ -1,0 +1,204 @@
+"""A restore or a drill discards another cluster's writes only with consent."""
+
+import itertools
+import json
+import re
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.lineage import mark_copy
+from raftkv.backup.layout.markers import mark_superseded
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.operations import Delete, Put
+from raftkv.kv.operations.history import Adopt, KeepHistory
+from raftkv.kv.operations.users import AddRole
+from raftkv.levels import LEVEL_MIN
+from raftkv.model import Member, Predecessor
+from raftkv.node.restore import membership_of
+from raftkv.storage.snapshot.store import write_snapshot
+from tests.unit.backup_samples import TERM, TIME_MS, Source
+from tests.unit.cluster.commands.running import run
+
+A, B, C = (letter * 32 for letter in "abc")
+MEMBERS = [f"--member=n{n}=127.0.0.1:{n}1,http://127.0.0.1:{n}0" for n in (1, 2)]
+
+
+class Backups:
+    """Each call of `add` backs up a later state, at a later time."""
+
+    def __init__(self, directory):
+        self.directory, self.numbers = directory, itertools.count(6)
+
+    def add(self, cluster, *predecessors, port=11, is_empty=False, store="store", log=(), tail=0):
+        """`log` has the commands that make up the state, of which the snapshot lacks the last `tail`."""
+        index = next(self.numbers)
+        bucket = DirectoryBucket(self.directory / store)
+        source = Source(self.directory / cluster, bucket=bucket, cluster=cluster)
+        source.local._clock = lambda: TIME_MS / 1000 + index
+        members = [Member("n1", f"127.0.0.1:{port}", "http://127.0.0.1:10")]
+        membership = replace(
+            membership_of(cluster, members, LEVEL_MIN),
+            predecessors=tuple(Predecessor(each, abandoned=False) for each in predecessors),
+        )
+        for at, command in enumerate(log, 2):
+            source.log[at] = (TERM, b"\0" + encode_entry(at, [encode(command)]))
+        machine = source.machine(1 + len(log) - tail if log or is_empty else index)
+        manifest = write_snapshot(source.local, machine, TERM, membership, lambda *_: None)
+        source.snapshots.publish(source.local, manifest.id, term=TERM, publisher="n1")
+        if tail:
+            source.archive(1 + len(log), newest=source.begin(manifest.index))
+        self.store = source.store
+        return manifest
+
+    def restore(self, cluster, *flags, rejected=False):
+        data = self.directory / f"data-{next(self.numbers)}"
+        where = (f"--from={self.directory}/store", f"--cluster={cluster}", f"--data-dir={data}")
+        result = run("backup", "restore", *where, *MEMBERS, *flags)
+        assert (result.exit_code, data.exists()) == (2 if rejected else 0, not rejected), result.output
+        return result.output
+
+
+@pytest.fixture
+def backups(tmp_path):
+    return Backups(tmp_path)
+
+
+def test_a_superseded_cluster_is_restored_only_once_the_whole_loss_is_accepted(backups):
+    backups.add(A)
+    backups.add(B, A)
+    revision = backups.add(C, B).revision
+    message = backups.restore(A, rejected=True)
+    assert re.findall(r"--cluster (\w+)", message) == [B, C]
+    assert f"--accept-loss {revision}\n" in message
+    backups.restore(A, f"--accept-loss={revision - 1}", rejected=True)
+    backups.restore(A, f"--accept-loss={revision}")
+    backups.restore(A, "--copy", "--strict")
+    backups.restore(C, "--strict")
+
+
+def test_a_drill_does_not_call_a_superseded_backup_good(backups):
+    backups.add(A)
+    backups.add(B, A)
+    result = run("backup", "drill", f"--from={backups.store.url}", f"--cluster={A}")
+    assert (result.exit_code, "successor" in result.stderr) == (2, True)
+
+
+def test_an_explicit_restore_point_stops_only_a_strict_restore(backups):
+    point = f"--id={backups.add(A).id}"
+    backups.add(B, A)
+    backups.restore(A, point)
+    backups.restore(A, point, "--strict", rejected=True)
+
+
+@pytest.mark.parametrize("cluster", [A, B])
+def test_an_abandoned_successor_stops_only_a_strict_restore(backups, cluster):
+    backups.add(A)
+    backups.add(B, A)
+    backups.add(A)
+    assert "WARNING" in backups.restore(cluster)
+    backups.restore(cluster, "--strict", rejected=True)
+
+
+def test_a_second_restore_of_the_same_cluster_supersedes_the_first(backups):
+    backups.add(A)
+    backups.add(B, A)
+    backups.add(C, A)
+    backups.restore(B, rejected=True)
+    backups.restore(C, "--strict")
+
+
+def test_copies_and_other_deployments_stop_nothing(backups):
+    backups.add(A)
+    backups.add(B, A, port=21)
+    mark_copy(backups.store, B, A)
+    backups.add(C, port=31, is_empty=True)
+    for cluster in (A, B, C):
+        backups.restore(cluster, "--strict")
+
+
+def test_a_cluster_that_started_empty_in_place_of_another_is_not_the_source(backups):
+    backups.add(A)
+    backups.add(B, is_empty=True)
+    assert re.search(rf"{A} \(until \S+\), {B} \(empty\)", backups.restore("", rejected=True))
+    assert f"--cluster {A}" in backups.restore(B, rejected=True)
+    backups.restore(A, "--strict")
+
+    backups.add(B)  # Clients have written to it, so either choice loses writes.
+    for cluster in (A, B):
+        backups.restore(cluster, "--strict", rejected=True)
+    backups.add(C, A)
+    backups.restore(C, "--strict")
+
+
+def test_a_strict_restore_notices_writes_in_other_stores(backups, tmp_path):
+    backups.add(A)
+    source, new_store = backups.store, f"--snapshots={tmp_path}/new"
+    backups.restore(A, "--strict", new_store)
+    backups.add(B, A, store="new")
+    backups.restore(A, "--strict", new_store, rejected=True)
+    mark_superseded(source, A, "rados://pool/next")
+    assert "rados://pool/next" in backups.restore(A, "--strict", rejected=True)
+
+
+def test_the_last_machine_is_restored_after_the_others_have_begun_to_back_up(backups):
+    backups.add(A)
+    backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n1")
+    backups.add(B, A)
+    assert "successor" not in backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n2")
+    backups.restore(A, f"--new-cluster-id={C}", "--only=n2", rejected=True)
+
+
+def test_the_status_says_how_the_clusters_are_related(backups):
+    backups.add(A)
+    backups.add(B, A)
+    backups.add(C, is_empty=True)
+    lines = run("backup", "status", f"--from={backups.store.url}", "-o", "json").stdout.splitlines()
+    found = [
+        (each["predecessors"], each["successors"], each["has_writes"]) for each in map(json.loads, lines)
+    ]
+    assert found == [([], [B], True), ([A], [], True), ([], [], False)]
+
+
+WRITTEN = (KeepHistory(1000, 1 << 20, 60_000, TIME_MS), Adopt(A, 0), Put(b"a", b"1"))
+
+
+@pytest.mark.parametrize("is_in_log", [False, True])
+@pytest.mark.parametrize(("unarchived", "later"), [((), ()), ((Put(b"b", b"2"),), ()), ((), (Delete(b"a"),))])
+def test_a_successor_stops_a_restore_only_if_it_has_other_writes(backups, is_in_log, unarchived, later):
+    backups.add(A, log=WRITTEN)
+    backups.add(B, A, log=(*WRITTEN, *unarchived, Adopt(B, 7), *later), tail=is_in_log * (1 + len(later)))
+    assert "successor" in backups.restore(A, rejected=bool(unarchived or later))
+
+
+def test_unused_restores_stop_only_a_strict_restore_unless_their_end_is_unknown(backups):
+    backups.add(A, log=WRITTEN)
+    backups.add(B, A, log=(*WRITTEN, Adopt(B, 7)))
+    backups.add(C, A, log=(*WRITTEN, Adopt(C, 8)))
+    backups.restore(B)
+    backups.restore(A, "--strict", rejected=True)
+    mark_superseded(backups.store, C, "rados://pool/next")
+    backups.restore(A, rejected=True)
+
+
+def test_a_change_without_a_revision_counts_as_a_write(backups):
+    backups.add(A, log=WRITTEN)
+    backups.add(B, A, log=(*WRITTEN, Adopt(B, 7), AddRole(anonymous=True, role="reader")), tail=1)
+    backups.restore(A, rejected=True)
+
+
+def test_each_further_cluster_costs_the_same_number_of_reads(backups):
+    def reads(*command):
+        with patch.object(DirectoryBucket, "read", autospec=True, side_effect=DirectoryBucket.read) as read:
+            run("backup", *command, f"--from={backups.store.url}")
+        return read.call_count
+
+    chain, counts = [digit * 32 for digit in "12345"], []
+    backups.add(chain[0])
+    for previous, cluster in itertools.pairwise(chain):
+        backups.add(cluster, previous)
+        counts.append(reads("status") + reads("verify") + reads("verify", "--cluster=1"))
+    (step,) = {after - before for before, after in itertools.pairwise(counts)}
+    assert step > 0
