@@ -166,7 +166,7 @@ class QueueCampaign:
         shutil.move(cluster.data_dir, self._directory / "lost")
         store = _store(self._directory)
         location = (f"--data-dir={cluster.data_dir}", "--nodes=3", f"--base-port={cluster.base_port}")
-        TODAY.raftkv("restore", f"--from={store}", f"--snapshots={store}", *location)
+        TODAY.raftkv("backup", "restore", f"--from={store}", f"--snapshots={store}", *location)
         self._rolled_back = (since, time.monotonic())
         cluster.start_all()
         self._start("produce", self._older)

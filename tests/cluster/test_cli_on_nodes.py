@@ -192,9 +192,9 @@ def test_every_snapshot_command_works_through_a_node(nodes: LocalCluster, tmp_pa
         result = raftkv(nodes, "snapshot", "create", "-o", "json", only="n2")
         assert result.returncode == 0, result.stderr
         snapshots.append(json.loads(result.stdout)["id"])
-    assert raftkv(nodes, "snapshot", "verify", snapshots[0], only="n2").returncode == 0
+    assert raftkv(nodes, "backup", "verify", snapshots[0], only="n2").returncode == 0
     for name in (snapshots[0], "latest"):
-        result = raftkv(nodes, "snapshot", "download", name, str(tmp_path / "copy"), only="n2")
+        result = raftkv(nodes, "backup", "download", name, str(tmp_path / "copy"), only="n2")
         assert result.returncode == 0, result.stderr
     store = BackupStore(DirectoryBucket(tmp_path / "copy"))
     copy = PublishedSnapshots(store, *store.clusters())
@@ -203,7 +203,7 @@ def test_every_snapshot_command_works_through_a_node(nodes: LocalCluster, tmp_pa
     assert copy.manifest(snapshots[1]).sha256 == inspected["sha256"]
     assert snapshots[0].encode() in raftkv(nodes, "snapshot", "prune", "--keep", "1", only="n2").stdout
     assert (
-        raftkv(nodes, "snapshot", "download", snapshots[0], str(tmp_path / "none"), only="n2").returncode == 3
+        raftkv(nodes, "backup", "download", snapshots[0], str(tmp_path / "none"), only="n2").returncode == 3
     )
 
 

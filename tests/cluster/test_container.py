@@ -595,7 +595,7 @@ def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     record_figure(f"ceph healthy after {time.monotonic() - began:.2f} s")
     compose.raftkv("kv", "put", "in/ceph", "yes")
     assert "in/ceph" not in compose.raftkv("snapshot", "create")  # It prints the snapshot's ID, not its keys.
-    output = compose.raftkv("snapshot", "verify", "latest", "--from", "rados://raftkv/cluster")
+    output = compose.raftkv("backup", "verify", "latest", "--from", "rados://raftkv/cluster")
     assert "sound" in output
 
     compose.run("restart", "--timeout", "30", "ceph")

@@ -40,7 +40,7 @@ def test_written_files_are_unreadable_by_other_users(tmp_path: Path) -> None:
         raftkv("kv", "put", "a", "secret")
         raftkv("kv", "export", "--file", "exported")
         raftkv("snapshot", "create")
-        raftkv("snapshot", "download", "latest", "downloaded")
+        raftkv("backup", "download", "latest", "downloaded")
         raftkv("token", "create", "ci", "--read", "a", "--out", "token")
         raftkv("certs", "dev", "--out", "certificates", "--member", "n1")
         raftkv("debug", "bundle", "--file", "bundle.tar.gz")

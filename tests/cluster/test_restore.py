@@ -84,7 +84,7 @@ def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) 
         assert refused.returncode == 5
         assert "is encrypted: give its key with --backup-key-file FILE or RAFTKV_BACKUP_KEY" in refused.stderr
     assert run_text("backup", "status", "--from", url, "--backup-key-file", str(keys)).returncode == 0
-    drill = raftkv("snapshot", "drill", "--from", url, "--nodes", "1", "--backup-key-file", str(keys))
+    drill = raftkv("backup", "drill", "--from", url, "--nodes", "1", "--backup-key-file", str(keys))
     assert drill.returncode == 0, drill.stdout + drill.stderr  # its scratch directories are encrypted too
 
 
@@ -140,7 +140,7 @@ def test_drill_confirms_that_a_backup_is_restorable(tmp_path: Path, monkeypatch:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         monkeypatch.setenv("RAFTKV_OPS_LISTEN", f"127.0.0.1:{taken.getsockname()[1]}")
         monkeypatch.setenv("RAFTKV_AUTH", "tokens")
-        result = raftkv("snapshot", "drill", "--from", published(machine, tmp_path), "--nodes", "1")
+        result = raftkv("backup", "drill", "--from", published(machine, tmp_path), "--nodes", "1")
     assert result.returncode == 0, result.stdout + result.stderr
     assert "DIFFERS" not in result.stdout
     assert "sha256 of the state" in result.stdout
@@ -151,7 +151,7 @@ def test_a_drill_of_a_damaged_backup_fails_before_a_node_starts(store: str, tmp_
     data = bytearray(chunk.read_bytes())
     data[len(data) // 2] ^= 1
     chunk.write_bytes(data)
-    result = raftkv("snapshot", "drill", "--from", store)
+    result = raftkv("backup", "drill", "--from", store)
     assert result.returncode == 1
     assert "sha256" in result.stderr
 

@@ -223,7 +223,7 @@ def test_the_command_line_does_everything_over_tls(nodes: LocalCluster, tmp_path
     assert (doctor.returncode, doctor.stdout.count(b"reaches every member")) == (0, 3), doctor
     single_endpoint = {"RAFTKV_ENDPOINTS": nodes.api_url("n1")}
     assert raftkv(nodes, "snapshot", "create", **single_endpoint).returncode == 0
-    copied = raftkv(nodes, "snapshot", "download", "latest", str(tmp_path / "copy"), **single_endpoint)
+    copied = raftkv(nodes, "backup", "download", "latest", str(tmp_path / "copy"), **single_endpoint)
     assert copied.returncode == 0, copied
     assert raftkv(nodes, "member", "list").returncode == 0
 

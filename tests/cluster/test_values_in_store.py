@@ -111,14 +111,12 @@ def test_values_are_mirrored_repaired_and_restored(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("RAFTKV_BACKUP_KEY", f"{new_key} {old_key}")
     command("backup", "rekey", "--from", mirror.as_uri())
     monkeypatch.setenv("RAFTKV_BACKUP_KEY", new_key)
-    command("snapshot", "drill", "--from", mirror.as_uri(), "--nodes", 1)
+    command("backup", "drill", "--from", mirror.as_uri(), "--nodes", 1)
 
     # The second upload of the large value is the only object of that size that a key refers to.
     lost = sorted((mirror / "objects").glob("values.*.1"))[-1]
     lost.unlink()
-    assert (
-        "lost: large\n" in command("snapshot", "verify", "latest", "--from", mirror.as_uri(), code=1).output
-    )
+    assert "lost: large\n" in command("backup", "verify", "latest", "--from", mirror.as_uri(), code=1).output
     port, new = find_base_port(1), tmp_path / "new"
     restore = ("restore", "--from", mirror.as_uri(), "--data-dir", new, "--nodes", 1, "--base-port", port)
     refused = command(*restore, code=1).output

@@ -298,10 +298,10 @@ async def test_a_node_does_not_found_a_cluster_beside_the_data_of_etcd(etcd_dire
 @pytest.mark.parametrize("folder", ["", "member"])
 def test_a_node_does_not_start_in_the_data_directory_of_etcd(etcd_directory, folder):
     before = sorted(etcd_directory.rglob("*"))
-    with pytest.raises(ConfigError, match=f"raftkv restore --from {etcd_directory}/member/snap/db"):
+    with pytest.raises(ConfigError, match=f"raftkv backup restore --from {etcd_directory}/member/snap/db"):
         load_or_create(etcd_directory / folder, "n1")
     result = CliRunner().invoke(cli, ["up", "--data-dir", str(etcd_directory / folder)])
-    assert (result.exit_code, "raftkv restore --from" in result.output) == (2, True)
+    assert (result.exit_code, "raftkv backup restore --from" in result.output) == (2, True)
     assert sorted(etcd_directory.rglob("*")) == before
 
 

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.client import SyncClient
 from tests.releases.history import RELEASES, TODAY, MixedCluster, Release, checkout
 from tests.releases.stored_values import settings, start_and_write_values
 from tests.releases.test_stored_data import extract, raftkv
-from tests.releases.test_stored_values import assert_has_every_value, wait_mirrored
+from tests.releases.test_stored_values import assert_has_every_value
 from tests.support.waiting import wait_until
 
 WITH_MOVES = RELEASES[3:]  # Earlier ones switched at once, and copied nothing.
@@ -47,7 +48,7 @@ def test_a_move_that_a_release_began_is_finished(release: Release, stage: str, t
         (span,) = status_of(store)["restorable"]
         assert span["from"] == before["restorable"][0]["from"]
         for snapshot in (*before["bytes_of"], "latest"):
-            raftkv("snapshot", "verify", snapshot, "--from", store.as_uri())
+            raftkv("backup", "verify", snapshot, "--from", store.as_uri())
 
 
 @pytest.mark.soak
@@ -71,7 +72,14 @@ def test_the_store_of_a_release_is_mirrored_whole(
         assert after["restorable"][0]["from"] == before["restorable"][0]["from"]
         assert (len(after["restorable"]), after["damaged"]) == (len(before["restorable"]), {})
     for snapshot in status_of(store)["bytes_of"].keys() & before["bytes_of"].keys():
-        raftkv("snapshot", "verify", snapshot, "--from", mirror.as_uri())
+        raftkv("backup", "verify", snapshot, "--from", mirror.as_uri())
+
+
+def wait_mirrored(cluster: MixedCluster, mirror: Path) -> None:
+    with SyncClient(cluster.api_urls(), timeout_s=100) as client:
+        snapshot = client.create_snapshot()["id"]
+    wait_until(lambda: list(mirror.glob(f"objects/*{snapshot}*.manifest")), "the mirror")
+    wait_until(lambda: not any(status["alarms"] for status in cluster.statuses().values()), "an alarm stays")
 
 
 def stop_while_copying(cluster: MixedCluster) -> None:

@@ -461,7 +461,7 @@ class World:
         node.lose_disk()
 
     def restore(self, node: Node) -> int | None:
-        """Runs `raftkv restore --only` on the node's host, and returns the first index of its log.
+        """Runs `raftkv backup restore --only` on the node's host, and returns the first index of its log.
 
         Returns None if the store records another disk for that member.
         """

@@ -434,7 +434,7 @@ def test_a_download_through_a_node_says_if_it_omits_writes(
         ("backup verify", "not a backup"),
         ("backup verify latest", "not a backup"),
         ("backup verify ID", "sound"),
-        ("snapshot verify latest", "sound"),
+        ("backup verify latest", "sound"),
     ],
 )
 def test_a_snapshot_on_a_nodes_disk_is_no_backup(source: Source, command: str, verdict: str, strict) -> None:

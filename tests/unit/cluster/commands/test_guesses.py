@@ -99,7 +99,7 @@ def test_help_shows_the_help_and_runs_nothing(line, command):
     assert (result.exit_code, result.stdout) == (0, run(*command.split(), "--help").stdout)
 
 
-@pytest.mark.parametrize("old", ["restore", "snapshot verify", "snapshot download", "snapshot drill"])
+@pytest.mark.parametrize("old", ["restore", "backup verify", "backup download", "backup drill"])
 def test_a_moved_command_keeps_its_old_name_but_is_not_listed_there(old):
     *group, name = old.split()
     assert ALL[f"raftkv {old}"].callback is ALL[f"raftkv backup {name}"].callback

@@ -1,4 +1,4 @@
-"""Tests for the arguments of `raftkv restore`, which are validated before anything is written."""
+"""Tests for the arguments of `raftkv backup restore`, which are validated before anything is written."""
 
 from __future__ import annotations
 
