@@ -4,8 +4,8 @@ The machine's Debian package index is loaded into three nodes that back up to a 
 taken. Two rounds then overwrite a tenth of the keys and delete some, and an export after each round records
 the expected state. Once the log is archived, all nodes are killed and their data directories deleted.
 
-After `raftkv backup restore`, every node must export the same bytes: keys, values, types and revisions. The new
-cluster must have a new ID, so that no node of the old one can join it.
+After `raftkv backup restore`, every node must export the same bytes: keys, values, types and revisions. The
+new cluster must have a new ID, so that no node of the old one can join it.
 """
 
 from __future__ import annotations

@@ -19,9 +19,9 @@ from cluster.local.nodes import get
 from raftkv.access.secret import new_token
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.credentials import tls_context
-from tests.campaigns.test_runbook import STEP_S
-from tests.campaigns.test_runbook_pods import VALUES, images, on_pods
-from tests.cluster.test_container import NAMES, Compose, docker
+from tests.campaigns.pod_operator import VALUES, images, on_pods
+from tests.campaigns.runbook_operator import STEP_S
+from tests.cluster.compose import NAMES, Compose, docker
 from tests.support.docker import ROOT
 from tests.support.waiting import wait_until
 

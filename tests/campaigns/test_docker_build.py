@@ -14,7 +14,7 @@ import subprocess
 import pytest
 
 from raftkv.client import SyncClient
-from tests.cluster.test_container import NAMES, Compose, compose_commands, docker
+from tests.cluster.compose import NAMES, Compose, compose_commands, docker
 from tests.support.docker import BUILD_SECONDS_MAX, ROOT
 
 __all__ = ["docker"]

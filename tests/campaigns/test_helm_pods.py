@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.access.bootstrap import REMEDY, TOKENS_ARE_RESTORED
 from scripts.image_build.__main__ import VERSION
-from tests.campaigns.test_runbook_pods import VALUES, PodOperator, images, on_pods
+from tests.campaigns.pod_operator import VALUES, PodOperator, images, on_pods
 from tests.documentation.examples import examples
 from tests.documentation.runbook import steps
 from tests.documentation.walk import section

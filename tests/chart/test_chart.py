@@ -12,7 +12,6 @@ import sys
 import tarfile
 import tomllib
 from collections.abc import Mapping
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,6 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from cryptography import x509
-from kubernetes_validate import utils as kubernetes_schemas
 
 from cluster.cli import cli
 from raftkv.config.kinds import MEMBERS_MAX
@@ -31,10 +29,12 @@ from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from raftkv.model import Membership, Predecessor
 from raftkv.node.peers.identity import adopt
 from tests.chart.rendering import CHART, NAME, container, objects, one, pod_of, render, secret_bytes
+from tests.chart.schemas import VERSIONS, cache_schemas
 from tests.kubernetes import program
 
+__all__ = ["cache_schemas"]
+
 ROOT = CHART.parents[1]
-VERSIONS = sorted({kubernetes_schemas.major_minor(version) for version in kubernetes_schemas.all_versions()})
 # These kinds belong to optional operators, so Kubernetes has no schema for them.
 CUSTOM_RESOURCE_KINDS = {"ServiceMonitor", "PrometheusRule", "HTTPRoute"}
 
@@ -160,12 +160,6 @@ for_all_values = pytest.mark.parametrize("values", [*MATRIX.values()], ids=[*MAT
 def test_helm_lint_passes(values: Mapping[str, Any]) -> None:
     report = helm_python.lint(CHART, dict(values), strict=True)
     assert (report["messages"], report["errors"]) == ([], [])
-
-
-@pytest.fixture(autouse=True, scope="module")
-def cache_schemas() -> None:
-    """Otherwise the validator rereads a version's schemas, over 1 MB, for every object."""
-    kubernetes_schemas.schema_contents = cache(kubernetes_schemas.schema_contents)
 
 
 @pytest.mark.parametrize("version", VERSIONS)

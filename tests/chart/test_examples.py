@@ -5,32 +5,22 @@ from __future__ import annotations
 import copy
 import json
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import kubernetes_validate
 import pytest
-import yaml
 
-from tests.chart.rendering import CHART, NAME, Object, container, objects, one, pod_of, render
-from tests.chart.test_chart import VERSIONS, cache_schemas  # noqa: F401  # a fixture
+from tests.chart.example_values import VALUES
+from tests.chart.rendering import NAME, Object, container, objects, one, pod_of, render
+from tests.chart.schemas import (
+    VERSIONS,  # a fixture
+    cache_schemas,  # noqa: F401  # a fixture
+)
 
-FILES = sorted((CHART / "examples").glob("*.yaml"))
 # Built-in API versions. The schemas of the others come with their operators.
 BUILT_IN = {"v1", "apps/v1", "batch/v1", "networking.k8s.io/v1", "policy/v1"}
 
 
-def values_in(path: Path) -> Mapping[str, Any]:
-    document: dict[str, Any] = yaml.safe_load(path.read_text())
-    match document.get("kind"):
-        case "Application":
-            document = document["spec"]["source"]["helm"]["valuesObject"]
-        case "HelmRelease":
-            document = document["spec"]["values"]
-    return document
-
-
-VALUES = {path.stem: values_in(path) for path in FILES}
 for_all_examples = pytest.mark.parametrize("name", VALUES)
 
 

@@ -12,8 +12,8 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.api.etcd.methods import WATCH, methods
 from raftkv.client import SyncClient
+from tests.chart.example_values import VALUES
 from tests.chart.rendering import Object, objects
-from tests.chart.test_examples import VALUES
 from tests.support.waiting import HANG_S
 
 

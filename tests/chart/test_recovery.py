@@ -13,7 +13,7 @@ from cluster.kubernetes.plan import Progress
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Workload
 from tests.chart.rendering import container, objects, one, pod_of
-from tests.chart.test_chart import VERSIONS
+from tests.chart.schemas import VERSIONS
 
 LOST = "ab" * 16
 REQUEST = {"cluster": LOST, "survivor": 2}

@@ -21,7 +21,7 @@ from raftkv.backup.buckets.bucket import RECORD, Bucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.client import SyncClient
 from tests.cluster.manual import quoted
-from tests.cluster.test_values_in_store import command
+from tests.cluster.offloaded_values import command
 from tests.support.waiting import wait_until
 
 LARGE_BYTES = (64 << 10) + 1

@@ -18,8 +18,8 @@ import pytest
 from raftkv.client import SyncClient
 from scripts.wheel_build.environment import compiled_packages
 from tests.campaigns.rolling import Rolling
+from tests.releases.elections import try_to_elect
 from tests.releases.history import ROOT, TODAY, Build, MixedCluster
-from tests.releases.test_mixed_cluster import try_to_elect
 from tests.support.waiting import wait_until
 
 # These tests start each build themselves.

@@ -20,8 +20,14 @@ from raftkv.backup.layout.lineage import mark_copy
 from raftkv.client import SyncClient
 from raftkv.node.in_place import set_aside
 from raftkv.node.salvage import read_salvaged
+from tests.cluster.detached import (
+    DATA,
+    UP,
+    detach,
+    down,
+    port,  # noqa: F401 (`port` is a fixture)
+)
 from tests.cluster.store_site import running
-from tests.cluster.test_down import DATA, UP, detach, down, port  # noqa: F401 (`port` is a fixture)
 from tests.support.waiting import wait_until
 from tests.unit.backup_samples import CLUSTER, TIME_MS, Source
 from tests.unit.cluster.commands.running import run

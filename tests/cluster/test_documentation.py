@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local.processes import supervisors_in
-from tests.cluster.test_readme import walk_in_checkout
+from tests.cluster.readme import walk_in_checkout
 from tests.documentation.examples import examples
 from tests.documentation.walk import FIRST_STEPS, PATH, START_CLUSTER, Walk
 

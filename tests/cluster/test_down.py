@@ -9,8 +9,6 @@ import pty
 import shutil
 import signal
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,40 +16,14 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.commands.setup.up import _warn_of_other_cluster
-from cluster.local import LocalCluster, find_base_port, get, port_is_free, ports_of, processes
+from cluster.local import LocalCluster, get, port_is_free, ports_of, processes
 from cluster.local.backup_settings import BackupSettings, local_store_variables, save_backups
 from cluster.local.layout import Layout
-from tests.cluster.test_up import Up, alive, pid_of, refused
+from tests.cluster.detached import DATA, UP, detach, down, port
+from tests.cluster.foreground import Up, alive, pid_of, refused
 from tests.support.waiting import HANG_S, wait_until
 
-DATA = Path("raftkv-data")
-UP = (sys.executable, "-m", "raftkv", "up")
-
-
-@pytest.fixture
-def port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
-    """The test runs in a folder whose default cluster has one node, on this port."""
-    (tmp_path / "a folder" / DATA).mkdir(parents=True)
-    monkeypatch.chdir(tmp_path / "a folder")
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    port = find_base_port()
-    (DATA / "up.json").write_text(json.dumps({"nodes": 1, "base_port": port}))
-    yield port
-    for record in Path().glob("*/up.json"):
-        down("--data-dir", str(record.parent))
-
-
-def detach(*arguments: str, code: int = 0) -> str:
-    """Reads both pipes to their end, as `$(…)` does."""
-    result = subprocess.run([*UP, "--detach", *arguments], capture_output=True, text=True, timeout=HANG_S)
-    assert result.returncode == code, result.stdout + result.stderr
-    return result.stderr if code else result.stdout
-
-
-def down(*arguments: str, code: int = 0) -> str:
-    result = CliRunner().invoke(cli, ["down", *arguments])
-    assert result.exit_code == code, result.output
-    return result.output
+__all__ = ["port"]
 
 
 def is_ready(port: int) -> bool:

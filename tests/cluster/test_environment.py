@@ -22,7 +22,7 @@ from raftkv.errors import JournalFailed
 from raftkv.node.data_directory import DataDirectory
 from raftkv.storage.encryption import NOT_ENCRYPTED
 from tests.support.waiting import HANG_S, wait_until
-from tests.unit.server.test_log_writer import fill
+from tests.unit.server.pipes import fill
 
 # A stand-in for `date --set`, which a test must not run: time.time() is off by the number in a file.
 SETTABLE_CLOCK = """

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port
-from tests.cluster.test_up import Up
+from tests.cluster.foreground import Up
 
 ROOT = Path(__file__).parents[2]
 

@@ -20,7 +20,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.api.pipeline.router import match
 from raftkv.api.rest.openapi import document
 from tests.support.waiting import wait_settled
-from tests.unit.loadtest.test_postman import ALL
+from tests.unit.loadtest.collection import ALL
 
 ROOT = Path(__file__).parents[2]
 

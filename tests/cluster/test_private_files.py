@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from cluster.local import find_base_port
-from tests.cluster.test_up import Up
+from tests.cluster.foreground import Up
 
 USUAL_UMASK = 0o022  # lets everyone read new files
 

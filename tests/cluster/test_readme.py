@@ -4,30 +4,13 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from cluster.local import find_base_port
-from tests.documentation.examples import DEFAULT_SHELL, Failed, examples
-from tests.documentation.walk import CEPH_STEPS, FIRST_STEPS, NODES, PATH, ROOT, Walk, run_readme, section
-
-
-def pretend_checkout(directory: Path) -> None:
-    """Makes `directory` look like a checkout that is installed already, so that nothing touches .venv."""
-    (directory / ".venv").symlink_to(sys.prefix)
-    (directory / "loadtest").symlink_to(ROOT / "loadtest")
-    (directory / "scripts").mkdir()
-    (directory / "scripts/venv").touch(0o755)
-    for script in ("scripts/up", "scripts/ceph-dev.sh"):
-        (directory / script).symlink_to(ROOT / script)
-
-
-def walk_in_checkout(directory: Path, shell: str = DEFAULT_SHELL) -> Walk:
-    pretend_checkout(directory)
-    environment = {"PATH": PATH, "CEPH_DIR": ""}
-    return Walk(directory, environment=environment, base_port=find_base_port(NODES), shell=shell)
+from tests.cluster.readme import walk_in_checkout
+from tests.documentation.examples import Failed, examples
+from tests.documentation.walk import CEPH_STEPS, FIRST_STEPS, ROOT, Walk, run_readme, section
 
 
 @pytest.mark.needs("curl")

@@ -29,8 +29,8 @@ from raftkv.backup.tiered.copying import read_pieces
 from raftkv.backup.tiered.objects import Objects
 from raftkv.client import ClientError, SyncClient
 from raftkv.model import Item
+from tests.cluster.offloaded_values import command
 from tests.cluster.store_site import LARGE_BYTES, SMALL_QUOTA, Site, running, under_writes
-from tests.cluster.test_values_in_store import command
 from tests.support.volumes import Volume
 from tests.support.waiting import wait_settled, wait_until
 

@@ -21,8 +21,8 @@ from raftkv.api.etcd.methods import WATCH
 from raftkv.client import Client, OverQuota
 from tests.campaigns.planned_work.haproxy import haproxy_for
 from tests.cluster.advice import STEADY, Operator, operating
+from tests.etcd.ledger import is_accepted
 from tests.etcd.peers import Caller
-from tests.etcd.test_ledger import is_accepted
 from tests.support.waiting import wait_until
 
 LIMIT = 40  # of keys, leases, and watches on a node

@@ -11,75 +11,20 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
-from types import TracebackType
-from typing import Self
 
 import pytest
-from click.testing import CliRunner
 
-from cluster.cli import cli
 from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
 from cluster.local.supervisor import Announcer, NodeSupervisor, cause_of
 from raftkv.client import SyncClient
+from tests.cluster.foreground import Up, alive, pid_of, refused, wait_until
 from tests.support.waiting import HANG_S
 
 NAMES = ("n1", "n2", "n3")
-
-
-class Up:
-    """A `raftkv up` child process and its output so far."""
-
-    def __init__(self, data_dir: Path, *arguments: str) -> None:
-        self._printed = data_dir.parent / f"{data_dir.name}.out"
-        with self._printed.open("wb") as out:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "raftkv", "up", "--data-dir", str(data_dir), *arguments],
-                stdout=out,
-                stderr=subprocess.STDOUT,
-            )
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    @property
-    def printed(self) -> str:
-        return self._printed.read_text()
-
-    def wait_printed(self, pattern: str, *, after: int = 0) -> re.Match[str]:
-        """Waits for the first match after offset `after` of the output."""
-        matches: list[re.Match[str]] = []
-
-        def has_match() -> bool:
-            match = re.compile(pattern).search(self.printed, after)
-            if match:
-                matches.append(match)
-            assert match or self.process.poll() is None, f"up ended:\n{self.printed}"
-            return match is not None
-
-        wait_until(has_match, lambda: f"{pattern!r} was not printed:\n{self.printed}")
-        return matches[0]
-
-    def interrupt(self) -> int:
-        self.process.send_signal(signal.SIGINT)
-        return self.process.wait(HANG_S)
-
-
-def wait_until(condition: Callable[[], bool], explain: Callable[[], str] = str) -> None:
-    deadline = time.monotonic() + HANG_S
-    while not condition():
-        assert time.monotonic() < deadline, explain()
-        time.sleep(0.05)
 
 
 def curl(*arguments: str) -> str:
@@ -87,12 +32,6 @@ def curl(*arguments: str) -> str:
         ["curl", "-sS", "--max-time", "10", *arguments], capture_output=True, text=True, check=True
     )
     return result.stdout
-
-
-def pid_of(port: int) -> int:
-    owner = port_owner(port)
-    assert owner is not None
-    return owner[0]
 
 
 @contextmanager
@@ -166,13 +105,6 @@ def curl_or_nothing(*arguments: str) -> str:
     with contextlib.suppress(subprocess.CalledProcessError):
         return curl(*arguments)
     return ""
-
-
-def alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 def test_only_a_second_ctrl_c_kills_the_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,12 +231,6 @@ def test_node_that_refuses_to_run_is_not_restarted(tmp_path: Path) -> None:
 
 
 # --- errors before any node starts ------------------------------------------------------------------------
-
-
-def refused(*arguments: str) -> str:
-    result = CliRunner().invoke(cli, ["up", *arguments])
-    assert result.exit_code != 0
-    return result.output
 
 
 def test_port_in_use_is_reported_with_its_owner(tmp_path: Path) -> None:

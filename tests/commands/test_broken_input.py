@@ -15,14 +15,26 @@ from random import Random
 import pytest
 
 from cluster.formats import EXPORT_FORMATS, IMPORT_FORMATS
-from raftkv.embedded import Node
 from tests.cluster.commands import run_bytes, run_text
-from tests.commands.test_undo import state
+from tests.commands.imports import (
+    CONFLICT,
+    POINTER,
+    SETTINGS,
+    assert_in_sync,
+    assert_rejected,
+    client,
+    export,
+    load,
+    shared_node,
+    store,
+    values,
+)
+from tests.commands.reverts import state
 from tests.support.seeds import seeds
-from tests.unit.cluster.commands.test_wording import on_terminal
+from tests.unit.cluster.commands.terminal import on_terminal
 
-POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0a' * 32}\nsize 7\n"
-CONFLICT = "<<<<<<< ours\n1\n||||||| base\n0\n=======\n2\n>>>>>>> theirs\n"
+__all__ = ["client", "shared_node"]
+
 PLACEHOLDERS = [
     POINTER,
     CONFLICT,
@@ -32,55 +44,6 @@ PLACEHOLDERS = [
     "null",
     "\0" * 9,
 ]
-SETTINGS = {"db/host": "db", "db/port": "5432", "mode": "fast"}
-
-
-@pytest.fixture(scope="module")
-def shared_node(tmp_path_factory):
-    limits = {"transaction_operations_max": 8, "value_bytes_max": 4096}
-    store = tmp_path_factory.mktemp("store").as_uri()
-    with Node(
-        data_dir=tmp_path_factory.mktemp("node"), snapshots=store, values_in_store=True, **limits
-    ) as node:
-        yield node
-
-
-@pytest.fixture
-def client(shared_node, monkeypatch, tmp_path):
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
-    monkeypatch.chdir(tmp_path)
-    shared_node.client.delete_prefix("", all=True)
-    store(shared_node.client, SETTINGS)
-    return shared_node.client
-
-
-def store(client, settings: dict[str, str]) -> None:
-    client.batch([{"key": f"app/{key}", "value": value} for key, value in settings.items()], lambda _: None)
-
-
-def values(client) -> dict[str, str]:
-    return {item.key.removeprefix("app/"): item.value.decode() for item in client.list("app/")}
-
-
-def export(format: str, name: str = "in") -> Path:
-    options = ["--format", format, "--file", name, *(["--with-end"] if format == "ndjson" else [])]
-    assert run_text("kv", "export", "--prefix=app/", "--strip-prefix", *options).returncode == 0
-    return Path(name)
-
-
-def load(*options: str):
-    return run_text("kv", "import", "in", "--prefix=app/", *options)
-
-
-def assert_rejected(client, cause: str, *options: str) -> None:
-    before, done = client.revision(), load(*options)
-    assert (done.returncode in (1, 2), client.revision()) == (True, before)
-    assert cause in done.stderr
-
-
-def assert_in_sync(*options: str) -> None:
-    done = load("--prune", "--strict", "--dry-run", "--exit-code", *options)
-    assert done.returncode == 0, done.stderr
 
 
 def write_input(client, format: str) -> Path:

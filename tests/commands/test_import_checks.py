@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.embedded import Node
 from tests.cluster.commands import run_bytes, run_text
-from tests.commands.test_broken_input import (
+from tests.commands.imports import (
     CONFLICT,
     POINTER,
     SETTINGS,
@@ -24,7 +24,7 @@ from tests.commands.test_broken_input import (
     shared_node,
     values,
 )
-from tests.commands.test_undo import state
+from tests.commands.reverts import state
 
 __all__ = ["client", "shared_node"]
 

@@ -10,26 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.embedded import Node
 from tests.cluster.commands import run_bytes, run_text
-from tests.unit.cluster.commands.test_wording import on_terminal
+from tests.commands.shared_node import KEYS, client, shared_node
+from tests.unit.cluster.commands.terminal import on_terminal
 
-KEYS = {"app/a", "app/b", "apple/a", "user:1"}
-
-
-@pytest.fixture(scope="module")
-def shared_node(tmp_path_factory):
-    with Node(data_dir=tmp_path_factory.mktemp("node")) as node:
-        yield node
-
-
-@pytest.fixture
-def client(shared_node, monkeypatch):
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
-    shared_node.client.delete_prefix("", all=True)
-    for key in KEYS:
-        shared_node.client.put(key, key)
-    return shared_node.client
+__all__ = ["client", "shared_node"]
 
 
 def created(client) -> str:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-from urllib.request import Request, urlopen
-
 import pytest
 
 from raftkv.embedded import Node
 from tests.cluster.commands import run_text
-from tests.unit.cluster.commands.test_wording import on_terminal
+from tests.commands.reverts import compact, suggestion
+from tests.unit.cluster.commands.terminal import on_terminal
 
 VALUES = {"a/empty": b"", "a/large": bytes(range(256)) * 40, "a/text": b"text", "a/\udcff\n": b"\xff"}
 
@@ -38,18 +35,8 @@ def contents(client) -> dict[str, bytes]:
     return {item.key: client.get(item.key).value for item in client.list()}
 
 
-def compact(client) -> None:
-    urlopen(Request(f"{client.node}/v1/history?before={client.revision()}", method="DELETE")).close()
-
-
 def revert(revision: int, *words: str):
     return run_text("kv", "revert", "--to-revision", str(revision), *words)
-
-
-def suggestion(stderr: str) -> list[str]:
-    """Returns the arguments that a shell makes of the command in the last line."""
-    script = "raftkv() { printf '%s\\0' \"$@\"; }; " + stderr.splitlines()[-1]
-    return os.fsdecode(subprocess.check_output(["bash", "-c", script])).split("\0")[:-1]
 
 
 @pytest.mark.parametrize("page_items", [1, 2, 3])

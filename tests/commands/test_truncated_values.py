@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.commands import run_bytes, run_text
-from tests.commands.test_key_commands import client, shared_node
-from tests.unit.cluster.commands.test_wording import on_terminal
+from tests.commands.shared_node import client, shared_node
+from tests.unit.cluster.commands.terminal import on_terminal
 
 __all__ = ["client", "shared_node"]
 

@@ -19,10 +19,10 @@ from cluster.commands.keys.undo_command import UndoReport
 from raftkv.client import SyncClient
 from raftkv.embedded import Node
 from tests.cluster.commands import run_text
-from tests.commands.test_revert import compact, suggestion
+from tests.commands.reverts import compact, state, suggestion
 from tests.support.seeds import seeds
 from tests.support.waiting import TEST_HANG_S
-from tests.unit.cluster.commands.test_wording import on_terminal
+from tests.unit.cluster.commands.terminal import on_terminal
 
 KEYS = [f"{folder}/{name}" for folder in "ab" for name in ("0", "1", "2", "3", "4/x", "it's\n", "\udcff")]
 LARGE = b"x" * 5000
@@ -47,10 +47,6 @@ def client(shared_node, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
     run_text("kv", "del", "--all")
     return shared_node.client
-
-
-def state(client) -> dict[str, tuple]:
-    return {item.key: (item.sha256 or item.value, item.content_type, item.lease) for item in client.list()}
 
 
 def undo_of(*words: str) -> list[str]:

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from playwright.sync_api import expect
 
-from tests.commands.test_revert import suggestion
+from tests.commands.reverts import suggestion
 from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.deployed.cluster import LIMITS, deployed
 

@@ -15,8 +15,8 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import expect
 
+from tests.console.accessibility import check_accessibility, find_violations
 from tests.console.browser import choose_from_menu, sign_in, visit
-from tests.console.test_views import check_accessibility, find_violations
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import deployed
 from tests.support.waiting import wait_settled, wait_until

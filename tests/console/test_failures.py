@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import OpenPage
-from tests.console.test_keys import edit
+from tests.console.editing import edit
 
 pytestmark = pytest.mark.soak
 

@@ -5,25 +5,15 @@ from __future__ import annotations
 import re
 
 import pytest
-from playwright.sync_api import APIResponse, Page, Route, expect
+from playwright.sync_api import APIResponse, Route, expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import LIMITS, OpenPage
+from tests.console.editing import edit, save
 from tests.support.waiting import wait_until
 
 CONFLICT = "Another client changed this key"
-
-
-def edit(page: Page, text: str) -> None:
-    """Replaces the value, and confirms the diff."""
-    page.get_by_role("textbox", name="Value").fill(text)
-    save(page)
-
-
-def save(page: Page) -> None:
-    page.get_by_role("button", name="Save…").click()
-    page.get_by_role("dialog").get_by_role("button", name="Save", exact=True).click()
 
 
 def test_a_value_is_saved_after_its_diff_is_shown(

@@ -2,34 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 from playwright.sync_api import expect
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import LocalCluster
 from raftkv.client import ClientError, SyncClient
+from tests.console.accessibility import find_violations
 from tests.console.browser import sign_in
 from tests.console.conftest import OpenPage
-from tests.console.test_views import find_violations
+from tests.console.guarded import admin, nodes
+
+__all__ = ["admin", "nodes"]
 
 pytestmark = pytest.mark.soak
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("console"), base_port=find_base_port(), auth=True) as cluster:
-        cluster.start_all()
-        cluster.wait_ready()
-        yield cluster
-
-
-@pytest.fixture
-def admin(nodes: LocalCluster) -> Iterator[SyncClient]:
-    with SyncClient(nodes.api_urls(), token=nodes.token) as client:
-        client.put("app/limits", "{}")
-        client.put("other/secret", "hidden")
-        yield client
 
 
 def test_a_token_signs_a_user_in_until_sign_out(

@@ -10,9 +10,9 @@ from playwright.sync_api import expect
 from cluster.certificate_authority import Authority
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
+from tests.console.accessibility import find_violations
 from tests.console.browser import choose_from_menu, sign_in, visit
-from tests.console.test_keys import edit
-from tests.console.test_views import find_violations
+from tests.console.editing import edit
 from tests.deployed.proxy import nginx
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("nginx")]

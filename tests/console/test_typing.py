@@ -7,10 +7,10 @@ import json
 import pytest
 from playwright.sync_api import Page, expect
 
+from tests.console.accessibility import find_violations
 from tests.console.browser import choose_from_menu, sign_in, visit
-from tests.console.test_keys import save
-from tests.console.test_sign_in import admin, nodes
-from tests.console.test_views import find_violations
+from tests.console.editing import save
+from tests.console.guarded import admin, nodes
 from tests.support.waiting import wait_until
 
 __all__ = ["admin", "nodes"]

@@ -9,7 +9,7 @@ import yaml
 from playwright.sync_api import expect
 
 from tests.console.browser import choose_from_menu
-from tests.console.test_keys import save
+from tests.console.editing import save
 
 pytestmark = pytest.mark.soak
 

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, Route, expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
+from tests.console.accessibility import SCREEN, check_accessibility, find_violations
 from tests.console.conftest import OpenPage
 
 pytestmark = pytest.mark.soak
-
-PHONE, SCREEN = {"width": 360, "height": 640}, {"width": 1280, "height": 800}
 
 
 def test_the_locks_view_shows_holders_and_waiters(
@@ -199,20 +197,6 @@ def test_axe_finds_no_violations(
     check_accessibility(page)
 
 
-def check_accessibility(page: Page) -> None:
-    """Leaves the page dark and narrow."""
-    assert find_violations(page) == []
-    page.emulate_media(color_scheme="dark")
-    assert find_violations(page, "color-contrast") == []
-    page.set_viewport_size(PHONE)  # type: ignore[arg-type]
-    assert find_violations(page, "target-size", "scrollable-region-focusable") == []
-    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
-    overflow = (
-        "[...document.querySelectorAll('main, .table')].map((box) => box.scrollWidth - box.clientWidth)"
-    )
-    assert set(page.evaluate(overflow)) == {0}
-
-
 @pytest.mark.parametrize(
     ("view", "delayed", "part"),
     [
@@ -232,13 +216,6 @@ def test_a_view_says_that_it_is_loading(
     with page.expect_request(delayed):
         page.evaluate(f"location.hash = '#/{view}'")
     assert page.locator(part).first.evaluate(says_loading)
-
-
-def find_violations(page: Page, *rules: str) -> list[str]:
-    """Returns axe's violations of the given rules, or of all rules."""
-    options = {"runOnly": {"type": "rule", "values": rules}} if rules else {}
-    violations = Axe().run(page, options=options).response["violations"]
-    return [f"{violation['id']}: {node['html']}" for violation in violations for node in violation["nodes"]]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, crede
 from raftkv.client.credentials import CredentialSource
 from raftkv.client.transport import requests
 from raftkv.client.transport.connections import Connections, NoResponse
-from tests.contract.test_audit import start, stop_and_read_log
+from tests.contract.audit_log import start, stop_and_read_log
 from tests.contract.tokens import install_token, make_token, revoke
 from tests.support.certificates import Certificates
 from tests.support.waiting import HANG_S

@@ -6,9 +6,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator
-from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -17,34 +14,16 @@ from raftkv.api.etcd.api import etcd_api
 from raftkv.api.etcd.methods import OBSERVE, WATCH
 from raftkv.api.wire.parsing import parse_timeout
 from raftkv.config.limits import Limits
+from tests.contract.audit_log import TOKENS_ON, stop_and_read_log
 from tests.contract.conftest import Node, start_node
 from tests.contract.large_values import LARGE, FaultyBucket, large_node
 from tests.contract.plain import Http, Reply, request
-from tests.contract.test_audit import TOKENS_ON, start, stop_and_read_log
+from tests.contract.teams import admin, http_with, node, shop
 from tests.contract.tokens import install_token, make_token
 from tests.etcd.peers import Caller
 from tests.support.waiting import until
 
-
-@pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
-    node = await start(tmp_path / "audit")
-    yield node
-    await stop_and_read_log(node)
-
-
-def http_with(node: Node, *grants: tuple[str, bytes]) -> Http:
-    return replace(node.http, headers=tuple(install_token(make_token(*grants), node).headers.items()))
-
-
-@pytest.fixture
-def admin(node: Node) -> Http:
-    return http_with(node, ("admin", b""))
-
-
-@pytest.fixture
-def shop(node: Node) -> Http:
-    return http_with(node, ("read", b"shop/"), ("write", b"shop/"))
+__all__ = ["admin", "node", "shop"]
 
 
 async def post(http: Http, path: str, **body: object) -> Reply:

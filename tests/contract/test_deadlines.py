@@ -15,10 +15,10 @@ from raftkv.api.rest.keyspace import large_values
 from raftkv.api.wire import body
 from raftkv.backup.tiered.cache import Cache
 from raftkv.config.limits import Limits
-from tests.contract.large_values import large_node
+from tests.contract.cold_values import running_node
+from tests.contract.large_values import LARGE, large_node
 from tests.contract.plain import request
-from tests.contract.test_cold_values import running_node
-from tests.contract.test_large_values import LARGE, bucket, put_headers
+from tests.contract.uploads import bucket, put_headers
 from tests.support.waiting import until
 
 __all__ = ["bucket"]

@@ -26,12 +26,14 @@ from raftkv.api.wire.problems import PROBLEM
 from raftkv.config.limits import Limits
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
+from tests.contract.connections import BROKEN, SAME, both
 from tests.contract.garbage import assert_freed
-from tests.contract.http2 import Client, Headers, Http2, grpc_headers, to_http2
+from tests.contract.http2 import Client, Http2, grpc_headers, to_http2
+from tests.contract.http2_headers import request_headers
 from tests.contract.plain import DEADLINE_S
-from tests.contract.test_connections import BROKEN, SAME, both, until
 from tests.contract.test_http import *  # noqa: F403
 from tests.support.certificates import Certificates
+from tests.support.waiting import until
 
 __all__ = ["both"]
 
@@ -93,10 +95,6 @@ async def test_both_versions_return_the_same_response(both: tuple[Node, Node]) -
     assert mismatches == {}
     assert compared > 200
     assert http1_node.service.machine.state_hash == http2_node.service.machine.state_hash
-
-
-def request_headers(method: str, path: str, *extra: tuple[str, str]) -> Headers:
-    return [(":method", method), (":scheme", "http"), (":authority", "test"), (":path", path), *extra]
 
 
 async def test_a_watch_delivers_changes_alongside_other_streams(node: Node, client: Client) -> None:

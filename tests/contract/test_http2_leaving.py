@@ -13,7 +13,7 @@ from raftkv.api.http import app, http2
 from raftkv.config.limits import Limits
 from tests.contract.conftest import Node
 from tests.contract.http2 import Client
-from tests.contract.test_http2 import request_headers
+from tests.contract.http2_headers import request_headers
 from tests.support.waiting import HANG_S, until
 
 JSON = ("content-type", "application/json")

@@ -8,7 +8,6 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -27,37 +26,13 @@ from raftkv.net.tls.port import SecurePort
 from raftkv.system.watched_files import Watcher
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Http, multi_get_request, request
+from tests.contract.tls import credentials, http, node, tasks_only
 from tests.support.certificates import Certificates, old_tls
 from tests.support.waiting import until
 
+__all__ = ["credentials", "http", "node", "tasks_only"]
+
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def credentials(tmp_path_factory: pytest.TempPathFactory) -> tuple[Credentials, ssl.SSLContext]:
-    """Provides the credentials of the node and of its clients."""
-    certificates = Certificates(tmp_path_factory.mktemp("tls"))
-    return certificates.api(), client_context(certificates.ca)
-
-
-@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
-def tasks_only(request: pytest.FixtureRequest) -> bool:
-    return bool(request.param)
-
-
-@pytest.fixture
-async def node(
-    limits: Limits, tasks_only: bool, credentials: tuple[Credentials, ssl.SSLContext]
-) -> AsyncIterator[Node]:
-    api, tls = credentials
-    node = await start_node(limits, tls=tls, security=Security(api), tasks_only=tasks_only)
-    yield node
-    await node.api.close()
-
-
-@pytest.fixture
-async def http(node: Node) -> Http:
-    return node.http
 
 
 async def test_a_half_close_ends_the_connection(node: Node, caplog: pytest.LogCaptureFixture) -> None:

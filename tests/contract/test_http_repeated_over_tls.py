@@ -3,6 +3,11 @@
 import pytest
 
 from tests.contract.test_http import *  # noqa: F403
-from tests.contract.test_http_over_tls import credentials, http, node, tasks_only  # noqa: F401 (fixtures)
+from tests.contract.tls import (
+    credentials,  # noqa: F401 (fixtures)
+    http,  # noqa: F401 (fixtures)
+    node,  # noqa: F401 (fixtures)
+    tasks_only,  # noqa: F401 (fixtures)
+)
 
 pytestmark = pytest.mark.pre_release

@@ -7,8 +7,7 @@ import json
 import math
 import socket
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from dataclasses import dataclass
+from contextlib import AsyncExitStack, ExitStack
 from typing import Any
 
 import pytest
@@ -20,50 +19,10 @@ from raftkv.kv.operations import Adopt, Compact, Put
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
-from tests.contract.plain import DEADLINE_S, Connection, Http, request
+from tests.contract.plain import DEADLINE_S, Http, request
+from tests.contract.watches import LINES, Stream, watching
 from tests.support.waiting import until
-from tests.unit.test_budget import BUSY
-
-LINES = {"Accept": "application/x-ndjson"}
-
-
-@dataclass
-class Stream:
-    """The client side of an open watch."""
-
-    connection: Connection
-    status: int
-    headers: dict[str, str]
-
-    async def data(self) -> bytes:
-        """Returns the next chunk, which is empty at the end."""
-        async with asyncio.timeout(DEADLINE_S):
-            size = int(await self.connection.reader.readline(), 16)
-            data = await self.connection.reader.readexactly(size + 2)
-            return data[:-2]
-
-    async def lines(self, count: int) -> list[Any]:
-        received: list[Any] = []
-        while len(received) < count:
-            data = await self.data()
-            assert data, f"the stream ended after {received}"
-            received += map(json.loads, data.splitlines())
-        return received
-
-    async def revisions(self, count: int) -> list[int]:
-        """Returns the revisions of the next changes, skipping progress messages."""
-        received: list[int] = []
-        while len(received) < count:
-            received += [line["revision"] for line in await self.lines(1) if "changes" in line]
-        return received
-
-
-@asynccontextmanager
-async def watching(http: Http, query: str, headers: dict[str, str] = LINES) -> AsyncIterator[Stream]:
-    async with http.connect() as connection:
-        connection.send(request("GET", f"/v1/watch?{query}", headers=list(headers.items())))
-        status, response_headers = await connection._head()
-        yield Stream(connection, status, dict(response_headers))
+from tests.unit.holders import BUSY
 
 
 def watch_streams(node: Node) -> list[watch.WatchStream]:

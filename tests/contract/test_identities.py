@@ -7,7 +7,7 @@ import base64
 import json
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import jwt
 import pytest
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from cluster.certificate_authority import Authority
 from raftkv.access import issuers
@@ -35,18 +35,14 @@ from raftkv.config.limits import Limits
 from raftkv.errors import NotReady, Unauthenticated
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
+from tests.contract.issuers import issuer
 from tests.contract.plain import Reply
 from tests.contract.tokens import SampleToken, install_token, make_token
-from tests.support.issuer import AUDIENCE, SUBJECT, Issuer, running
+from tests.support.issuer import AUDIENCE, SUBJECT, Issuer
+
+__all__ = ["issuer"]
 
 TOKENS_ON = Security(auth="tokens")
-
-
-@pytest.fixture(scope="module")
-def issuer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Issuer]:
-    with running(tmp_path_factory.mktemp("issuer")) as issuer:
-        issuer.add("curve", ec.generate_private_key(ec.SECP256R1()))
-        yield issuer
 
 
 @dataclass

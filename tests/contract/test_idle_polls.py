@@ -11,7 +11,7 @@ import pytest
 
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
-from tests.contract.test_data_access import admin, node
+from tests.contract.teams import admin, node
 from tests.contract.tokens import install_token, make_token
 from tests.support.waiting import until
 

@@ -16,7 +16,7 @@ from raftkv.client import BadRequest
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
 from tests.support.seeds import sample
 from tests.unit.cluster.commands.running import run
-from tests.unit.cluster.test_import_formats import DATA
+from tests.unit.cluster.sample_data import DATA
 
 RELEASED_EXPORTS = sorted((Path(__file__).parents[1] / "golden/exports").iterdir())
 

@@ -19,17 +19,15 @@ from raftkv.service import reservations
 from raftkv.system.clock import deadline_in
 from tests.contract import tokens
 from tests.contract.http2 import Http2
-from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, FaultyBucket, large_node
+from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, large_node
 from tests.contract.plain import request
-from tests.contract.test_http_over_tls import Certificates, until
+from tests.contract.uploads import bucket, put_headers
+from tests.support.certificates import Certificates
+from tests.support.waiting import until
 
-EXPECT = ("Expect", "100-continue")
+__all__ = ["bucket"]
+
 CHUNKED = ("Transfer-Encoding", "chunked")
-
-
-@pytest.fixture
-def bucket():
-    return FaultyBucket("file:///store")
 
 
 @pytest.fixture
@@ -47,11 +45,6 @@ def chunked_put(target, value, headers=()):
     chunks = [value[offset : offset + 300_000] for offset in range(0, len(value), 300_000)]
     body = b"".join(b"%x\r\n%b\r\n" % (len(chunk), chunk) for chunk in [*chunks, b""])
     return request("PUT", target, [CHUNKED, *headers]) + body
-
-
-def put_headers(target, size=None, headers=()):
-    """Returns the head of a request whose body waits for 100 Continue."""
-    return request("PUT", target, [EXPECT, ("Content-Length", str(size or len(LARGE))), *headers])
 
 
 async def accepted(connection):

@@ -18,9 +18,9 @@ from raftkv.raft.health.records import MemberRecord
 from raftkv.service.capacity import memory_of
 from raftkv.service.resources import Reading
 from raftkv.service.writes import long_lived
+from tests.contract.callers import with_new_token
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply
-from tests.contract.tokens import install_token, make_token
 from tests.support.waiting import until
 
 DAY_MS = 86_400_000
@@ -32,10 +32,6 @@ async def node() -> AsyncIterator[Node]:
     node = await start_node(Limits(idempotency_bytes_max=BYTES_MAX), security=Security(auth="tokens"))
     yield node
     await node.close()
-
-
-def with_new_token(node: Node) -> Http:
-    return replace(node.http, headers=tuple(install_token(make_token(("admin", b"")), node).headers.items()))
 
 
 @pytest.fixture

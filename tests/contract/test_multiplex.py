@@ -12,7 +12,7 @@ from raftkv.config.limits import Limits
 from raftkv.service.kv_service import LONG_BYTES
 from tests.contract.conftest import start_node
 from tests.contract.plain import Http, Reply
-from tests.contract.test_data_access import admin, http_with, node, shop
+from tests.contract.teams import admin, http_with, node, shop
 
 __all__ = ["admin", "node", "shop"]
 

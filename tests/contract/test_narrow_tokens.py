@@ -4,13 +4,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftkv.client import BadRequest, Client
+from raftkv.client import BadRequest
 from raftkv.config.limits import Limits
 from raftkv.net.tls.credentials import Security
+from tests.contract.callers import client_with, with_new_token
 from tests.contract.conftest import Node, start_node
-from tests.contract.test_long_lived_keys import with_new_token
-from tests.contract.test_queue_values import use_fallback
-from tests.contract.tokens import install_token, make_token
 
 
 @pytest.fixture
@@ -20,19 +18,9 @@ async def node() -> AsyncIterator[Node]:
     await node.close()
 
 
-def client_with(node: Node, *grants: tuple[str, bytes]) -> Client:
-    token = install_token(make_token(*grants), node)
-    return Client(f"http://127.0.0.1:{node.api.port}", headers=token.headers, timeout_s=100)
-
-
 @pytest.mark.parametrize("writes", [b"q/jobs/", b"q/"])
 @pytest.mark.parametrize("reads", [b"q/last", b"q/"])
-@pytest.mark.parametrize("is_fallback", [False, True])
-async def test_a_producer_causes_no_denial(
-    node: Node, reads: bytes, writes: bytes, is_fallback: bool, monkeypatch
-) -> None:
-    if is_fallback:
-        use_fallback(monkeypatch)
+async def test_a_producer_causes_no_denial(node: Node, reads: bytes, writes: bytes) -> None:
     async with client_with(node, ("read", reads), ("write", b"q/last"), ("write", writes)) as client:
         assert [await client.queue("q").put("job") for _ in range(3)] == [1, 2, 3]
     assert b'status="403"' not in (await with_new_token(node)("GET", "/metrics")).body

@@ -13,9 +13,9 @@ from raftkv.api.rest.openapi import document
 from raftkv.api.rest.openapi.errors import STATUS_BY_CODE, codes_of
 from raftkv.api.wire.parsing import IN_BASE64
 from raftkv.api.wire.problems import TABLE
+from tests.contract.bad_requests import ALL
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
-from tests.contract.test_bad_requests import ALL
 
 DOCUMENT = document("1.0")
 OPERATIONS = [

@@ -7,26 +7,16 @@ import re
 from collections import Counter
 from pathlib import Path
 
-import pytest
-
 from raftkv.client import Client, ClientError, Queue
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.config.limits import Limits
+from tests.contract.audit_log import start, stop_and_read_log
+from tests.contract.callers import client_with
 from tests.contract.conftest import Node, start_node
-from tests.contract.test_audit import start, stop_and_read_log
-from tests.contract.test_narrow_tokens import client_with
-from tests.contract.test_pipelining import statuses, url_of, wait_for_the_probe
+from tests.contract.pipelining import ADD, no_hedging, statuses, url_of, wait_for_the_probe
 from tests.contract.tokens import install_token, make_token
-from tests.support.waiting import HANG_S
 
-__all__ = ["wait_for_the_probe"]
-
-ADD = {"method": "POST", "target": "/v1/queues/add?queue=q"}
-
-
-@pytest.fixture(autouse=True)
-def no_hedging(monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.client.transport.requests.ATTEMPT_SECONDS_FIRST", HANG_S)
+__all__ = ["no_hedging", "wait_for_the_probe"]
 
 
 async def outcomes(calls) -> list[object]:

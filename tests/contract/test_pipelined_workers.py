@@ -17,13 +17,12 @@ from raftkv.client import Client, Job, Queue
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.pipelining import CALL_BYTES_MAX
 from raftkv.config.limits import Limits
+from tests.contract.audit_log import start, stop_and_read_log
 from tests.contract.conftest import Node, start_node
+from tests.contract.pipelining import ADD, no_hedging, statuses, url_of, wait_for_the_probe
 from tests.contract.plain import request
-from tests.contract.test_audit import start, stop_and_read_log
-from tests.contract.test_http_queues import add, claim, first_of
-from tests.contract.test_pipelined_jobs import ADD, no_hedging
-from tests.contract.test_pipelining import statuses, url_of, wait_for_the_probe
-from tests.contract.test_spans import TRACE_ID, TRACEPARENT, Collector, exporter_for
+from tests.contract.queues import add, claim, first_of
+from tests.contract.spans import TRACE_ID, TRACEPARENT, Collector, exporter_for
 from tests.contract.tokens import install_token, make_token
 from tests.support.waiting import until
 

@@ -14,37 +14,22 @@ import pytest
 
 from raftkv.api.rest.keyspace.multiplex import BYTES_MAX, REQUESTS_MAX
 from raftkv.client import BadRequest, Client
-from raftkv.client.transport import pipelining
 from raftkv.client.transport.connections import Connections
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import Delete, Put
+from tests.contract.audit_log import start, stop_and_read_log
+from tests.contract.callers import client_with
 from tests.contract.concurrent_program import Program
 from tests.contract.conftest import Node, start_node
-from tests.contract.plain import Http
-from tests.contract.test_audit import start, stop_and_read_log
-from tests.contract.test_narrow_tokens import client_with
+from tests.contract.pipelining import statuses, url_of, wait_for_the_probe
 from tests.contract.tokens import install_token, make_token
 from tests.support.seeds import seeds
 from tests.support.waiting import HANG_S
 
+__all__ = ["wait_for_the_probe"]
+
 GET = {"method": "GET", "target": "/v1/kv/a"}
 PUT = {"method": "PUT", "target": "/v1/kv/a"}
-
-
-@pytest.fixture(autouse=True)
-def wait_for_the_probe(monkeypatch) -> None:
-    """On a busy machine, the first calls would otherwise be sent individually."""
-    monkeypatch.setattr(pipelining, "PROBE_WAIT_SHARE", 10)
-
-
-def url_of(node: Node) -> str:
-    return f"http://127.0.0.1:{node.api.port}"
-
-
-async def statuses(http: Http, *requests: dict, **headers: str) -> list[int | None]:
-    reply = await http("POST", "/v1/multiplex", json.dumps({"requests": requests}).encode(), headers)
-    lines = sorted(map(json.loads, reply.body.splitlines()), key=lambda line: line["index"])
-    return [line.get("status") for line in lines]
 
 
 @pytest.mark.parametrize("cancels", [False, True])

@@ -8,8 +8,8 @@ import pytest
 from raftkv.api.pipeline import reader
 from raftkv.api.rest.keyspace import ranges, watch
 from raftkv.kv.operations import GrantLease, LeasedPut, Put
-from tests.contract.test_http_watch import watching
-from tests.contract.test_write_options import write
+from tests.contract.watches import watching
+from tests.contract.write_options import write
 
 A = {"key": "a", "base64": "/w==", "content_type": "image/png", "lease": "ab"}
 A |= {"create_revision": 3, "mod_revision": 6, "version": 2}

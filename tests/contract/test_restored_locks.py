@@ -12,8 +12,8 @@ from raftkv.api.etcd.api import etcd_api
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import EndLease, StopRenewals
 from tests.contract.conftest import Node, start_node
+from tests.contract.lock_waiters import write
 from tests.contract.plain import Reply
-from tests.contract.test_lock_waiters import write
 from tests.support.waiting import until
 
 LEASE = 10

@@ -13,7 +13,7 @@ from raftkv.config.limits import Limits
 from raftkv.kv.tokens import TOKENS_MAX
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
-from tests.contract.test_access import create
+from tests.contract.permissions import create
 from tests.contract.tokens import install_token, make_token
 
 

@@ -11,10 +11,10 @@ import pytest
 from raftkv.api.pipeline import writes
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put
-from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 from tests.contract.large_values import FaultyBucket, large_node
 from tests.contract.plain import KeptAlive
+from tests.contract.write_options import write
 
 OLD_TTL_MS, OTHER_TTL_MS, HOUR_MS = 7_000_000, 8_000_000, 3_600_000
 OLD, NEW, DEFAULT = "text/old", "text/new", "application/octet-stream"
@@ -35,10 +35,6 @@ EFFECTS = [
     ({"op": "touch", "ttl": "1h"}, (b"1", OLD, HOUR_MS)),
     ({"op": "touch", "lease": "8"}, (b"1", OLD, OTHER_TTL_MS)),
 ]
-
-
-async def write(node, command):
-    return (await node.service.write(command, deadline=deadline_in(60))).result
 
 
 async def prepare(node):

@@ -14,17 +14,9 @@ from uuid import UUID
 import msgspec
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 
 from raftkv.objects.state.codec import Codec
-
-SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.binary()
-HASHABLE = st.recursive(SCALARS, lambda inner: st.tuples(inner, inner) | st.frozensets(inner), max_leaves=4)
-PLAIN = st.recursive(
-    HASHABLE | st.sets(HASHABLE),
-    lambda inner: st.lists(inner) | st.tuples(inner) | st.dictionaries(HASHABLE, inner),
-    max_leaves=8,
-)
+from tests.embedded.sample_values import PLAIN
 
 
 class Colour(enum.Enum):

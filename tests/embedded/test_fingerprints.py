@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 
 from raftkv.objects.state.fingerprints import fingerprint
-from tests.embedded.test_codec import PLAIN
+from tests.embedded.sample_values import PLAIN
 from tests.support.seeds import sample
 
 PROGRAM = """

@@ -18,7 +18,11 @@ from raftkv.client import Client, Job, SyncClient
 from raftkv.client.queue_protocol import QueueRequests
 from raftkv.client.synchronous import SyncQueue
 from raftkv.client.transport.connections import Connections
-from tests.embedded.test_queues import HOUR_S, either_protocol, list_jobs  # noqa: F401 (a fixture)
+from tests.embedded.queues import (
+    HOUR_S,
+    either_protocol,  # noqa: F401 (a fixture)
+    list_jobs,
+)
 
 pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("patient_take")]
 

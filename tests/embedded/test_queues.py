@@ -9,7 +9,6 @@ import math
 import sys
 from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
-from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -27,37 +26,15 @@ from raftkv.client import (
     Queue,
     QueueEmpty,
 )
-from raftkv.client.queue_protocol import QueueRequests
-from raftkv.client.responses import BadRequest, Problem
+from raftkv.client.responses import BadRequest
 from raftkv.client.transport.requests import Request, requests_of
+from tests.embedded.queues import HOUR_S, either_protocol, fail, keys, list_jobs, take_all
+
+__all__ = ["either_protocol"]
 
 pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("either_protocol", "patient_take")]
 
-HOUR_S = 3600
 CLAIM = "mail/taken/000000000001"
-
-
-@pytest.fixture(params=["requests", "fallback"])
-def either_protocol(request: pytest.FixtureRequest, monkeypatch) -> None:
-    if request.param == "fallback":
-        error = BadRequest(Problem(404, "no_such_route", "", "not_applied", retryable=False))
-        for method in ("add", "claim"):
-            monkeypatch.setattr(QueueRequests, method, Mock(side_effect=error))
-
-
-async def fail(queue: Queue, message: str = "no route") -> int:
-    with suppress(ValueError):
-        async with queue.take() as job:
-            raise ValueError(message)
-    return job.attempt
-
-
-async def list_jobs(queue: Queue, state=None) -> list[JobStatus]:
-    return [job async for job in queue.jobs(state)]
-
-
-async def keys(client: Client) -> list[str]:
-    return [item.key async for item in client.list("mail/")]
 
 
 async def test_one_worker_gets_the_jobs_in_order(client: Client) -> None:
@@ -275,15 +252,6 @@ async def delay_jobs(client: Client, name: str, count: int, at_once: int = 50) -
         claims = [Put(job.key.replace("/jobs/", "/taken/"), "backoff", lease=lease) for job in jobs]
         await client.txn(success=[*jobs, *claims, Put(f"{name}/last", str(count))])
     return client.queue(name)
-
-
-async def take_all(queue: Queue) -> list[int]:
-    ids = []
-    with suppress(QueueEmpty):
-        while True:
-            async with queue.take(timeout_s=0) as job:
-                ids.append(job.id)
-    return ids
 
 
 async def first_take(client: Client) -> int | None:

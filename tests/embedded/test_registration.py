@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.client import BadRequest, Client, SyncClient, Unavailable, registration
 from raftkv.embedded import Node
-from tests.embedded.test_mirror import single_node
+from tests.embedded.addresses import single_node
 from tests.support.waiting import HANG_S, until
 
 KEY, TTL_S = "app/web/a", 600

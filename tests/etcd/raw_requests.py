@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from raftkv.api.etcd import messages_pb2 as etcd
 from raftkv.api.etcd.encoding import field as length_delimited
-from tests.etcd.test_beside_etcd import HUGE, PATHS, Requests
+from tests.etcd.comparison import HUGE, PATHS, Requests
 
 NOT_BASE64 = ("{}", "hello world!", "some text", "a", "=", "YQ==YQ==", "b'YQ=='", "/my-app/", "YQ%3D%3D", "ä")
 NOT_INTEGERS = ("1.5", '"x"', '""', "true", "[1]", "{}", "1e30", str(1 << 64), '"NaN"', "0x1")

@@ -28,7 +28,7 @@ from raftkv.kv.operations.put import LeasedPut
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
-from tests.contract.test_access import (
+from tests.contract.permissions import (
     ANY,
     CALLERS,
     CLUSTER,
@@ -42,7 +42,7 @@ from tests.contract.test_access import (
 )
 from tests.contract.tokens import install_token, make_token, revoke
 from tests.etcd.peers import Caller
-from tests.etcd.test_watches import any_range, watch_charge
+from tests.etcd.watches import any_range, watch_charge
 
 PUT = etcd.RequestOp(request_put=etcd.PutRequest(key=b"app/k"))
 GET = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"other/k"))

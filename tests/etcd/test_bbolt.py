@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.api.etcd.snapshot import bbolt
 from raftkv.api.etcd.snapshot.bbolt import PAGE_BYTES
-from tests.etcd.test_snapshot_file import database
+from tests.etcd.snapshot_files import database
 
 LEAF, BRANCH, META = 0x02, 0x01, 0x04
 

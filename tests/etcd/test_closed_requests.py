@@ -8,7 +8,7 @@ from raftkv.config.limits import Limits
 from raftkv.kv.quotas import TokenQuota
 from raftkv.service import locks
 from tests.contract.plain import request
-from tests.etcd.test_ledger import caller, held, is_accepted, limits, node, team, watch_stream
+from tests.etcd.ledger import caller, held, is_accepted, limits, node, team, watch_stream
 from tests.support.waiting import until
 
 __all__ = ["caller", "limits", "node"]

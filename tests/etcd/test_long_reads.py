@@ -8,7 +8,7 @@ from functools import partial
 from raftkv.api.etcd.snapshot.file import SnapshotWriter
 from raftkv.kv.operations import Put
 from raftkv.service.reads import scans
-from tests.etcd.test_snapshot_file import machine_of
+from tests.etcd.snapshot_files import machine_of
 
 
 def filled():

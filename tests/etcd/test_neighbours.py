@@ -20,9 +20,9 @@ from raftkv.service.reads.watch_start import WatchStart
 from raftkv.system.clock import deadline_in
 from tests.cluster.commands import run_text
 from tests.contract.conftest import Node
-from tests.contract.test_http_watch import LINES, watching
-from tests.etcd.test_ledger import watch_stream
-from tests.etcd.test_quotas import admin, caller, client_of, node, shop
+from tests.contract.watches import LINES, watching
+from tests.etcd.ledger import watch_stream
+from tests.etcd.teams import admin, caller, client_of, node, shop
 
 __all__ = ["admin", "caller", "node", "shop"]
 

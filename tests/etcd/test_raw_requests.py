@@ -27,10 +27,10 @@ from raftkv.api.etcd import messages_pb2 as etcd
 from raftkv.api.etcd.api import etcd_api
 from raftkv.config.limits import Limits
 from tests.contract.conftest import start_node
+from tests.etcd.comparison import PATHS, comparable, normalized
 from tests.etcd.peers import ETCD, real_etcd
 from tests.etcd.programs import newest
 from tests.etcd.raw_requests import Raw, RawRequests
-from tests.etcd.test_beside_etcd import PATHS, comparable, normalized
 from tests.support.waiting import HANG_S
 
 pytestmark = [

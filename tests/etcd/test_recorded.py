@@ -21,8 +21,8 @@ from raftkv.api.pipeline import reader, time_slices
 from raftkv.config.limits import Limits
 from raftkv.service.reads import scans
 from tests.contract.conftest import start_node
+from tests.etcd.comparison import PATHS, line, normalized
 from tests.etcd.peers import Caller, real_etcd
-from tests.etcd.test_beside_etcd import PATHS, line, normalized
 from tests.support.waiting import HANG_S
 
 RECORDING = Path(__file__).parents[1] / "golden" / "etcd_responses.txt"

@@ -21,8 +21,8 @@ from raftkv.api.wire.http2 import frames
 from raftkv.config.limits import Limits
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
+from tests.contract.http2_headers import request_headers
 from tests.contract.plain import request
-from tests.contract.test_http2 import request_headers
 from tests.support.waiting import HANG_S, until
 
 KEY = framed(pb.PutRequest(key=b"a").SerializeToString())

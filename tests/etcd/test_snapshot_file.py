@@ -5,9 +5,7 @@ import itertools
 import os
 import random
 import struct
-import subprocess
 from collections import defaultdict
-from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -22,11 +20,8 @@ from raftkv.api.etcd import messages_pb2 as pb
 from raftkv.api.etcd.conversions import key_value
 from raftkv.api.etcd.snapshot import bbolt, revision_order
 from raftkv.api.etcd.snapshot import file as snapshot_file
-from raftkv.api.etcd.snapshot.file import SnapshotWriter
-from raftkv.backup.tiered.resolver import Resolver
 from raftkv.errors import ConfigError
 from raftkv.kv import record
-from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put, Transaction, users
 from raftkv.kv.tokens import User
@@ -35,38 +30,11 @@ from raftkv.node.peers.identity import load_or_create
 from raftkv.server.main import serve
 from raftkv.system.etcd_directory import reject_unrestored
 from tests.etcd.peers import Caller, real_etcd
+from tests.etcd.snapshot_files import database, etcdctl, machine_of, saved
 from tests.support.seeds import sample
 
 KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")
-
-
-def database(buckets):
-    writer = bbolt.Writer()
-    pages = [page for name, pairs in buckets.items() for page in writer.bucket(name, sorted(pairs.items()))]
-    pages += writer.finish()
-    return writer.head() + b"".join(pages)
-
-
-def machine_of(commands):
-    machine = Machine()
-    machine.keep_history(Window(1000, 1 << 20, 1000), 0)
-    for index, command in enumerate(commands, 2):
-        machine.apply(index, 0, command)
-    return machine
-
-
-async def collect(chunks):
-    return [chunk async for chunk in chunks]
-
-
-def saved(machine, meanwhile=lambda: None, **options):
-    with closing(SnapshotWriter(machine, **options)) as file:
-        meanwhile()
-        list(file.prepare())
-        data = b"".join(asyncio.run(collect(file.chunks(Resolver()))))
-    assert len(data) == file.database_bytes + 32
-    return data
 
 
 def test_stale_tokens_do_not_return_from_a_file_that_has_been_through_etcd():
@@ -213,13 +181,6 @@ def test_members_restored_from_different_files_are_different_clusters(tmp_path):
         return result.output.split(": cluster ")[1].split()[0]
 
     assert cluster_id("n1", b"same") == cluster_id("n2", b"same") != cluster_id("n3", b"other")
-
-
-async def etcdctl(*args):
-    environment = {**os.environ, "ETCDCTL_API": "3"}
-    command = ["etcdctl", "--dial-timeout=60s", "--command-timeout=60s", *map(str, args)]
-    result = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
-    assert result.returncode == 0, result.stderr
 
 
 async def contents(port):

@@ -21,8 +21,14 @@ from raftkv.kv.operations import SetRole, users
 from raftkv.kv.tokens import PERMISSIONS_MAX, TOKENS_MAX, Grant, Permission, Role, User
 from tests.etcd.peers import ETCD, real_etcd
 from tests.etcd.programs import newest
-from tests.etcd.test_snapshot_file import database, etcdctl, machine_of, saved
-from tests.etcd.test_users import ANONYMOUS, DENIED, Client, fast_passwords, new_user  # noqa: F401
+from tests.etcd.snapshot_files import database, etcdctl, machine_of, saved
+from tests.etcd.users import (
+    ANONYMOUS,
+    DENIED,
+    Client,
+    fast_passwords,  # noqa: F401
+    new_user,
+)
 
 WRONG_PASSWORD = (Code.INVALID_ARGUMENT, errors.WRONG_PASSWORD)
 LONG_PASSWORD = "ä" * 50  # longer than the 72 bytes that bcrypt reads

@@ -12,27 +12,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.access.caller import ANYONE
 from raftkv.api.etcd import encoding
 from raftkv.api.etcd import messages_pb2 as etcd
 from raftkv.api.etcd.api import etcd_api
 from raftkv.api.etcd.conversions import key_value
 from raftkv.api.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Code, grpc_status
 from raftkv.api.etcd.services import watch
-from raftkv.api.pipeline.accounting import WatchCharge
-from raftkv.api.pipeline.reader import WatchedRange
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
 from raftkv.kv import record
 from raftkv.kv.history.changes import DELETED
 from raftkv.kv.history.history import Change
-from raftkv.kv.operations import Adopt, Compact, DeletePrefix, GetRange, Put, Transaction
+from raftkv.kv.operations import Adopt, Compact, DeletePrefix, Put, Transaction
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
+from tests.etcd.watches import any_range, watch_charge
 from tests.support.waiting import until
-from tests.unit.service.test_watches import Loop, Reader, prefix, start_watches
-from tests.unit.test_budget import FakeHolder
+from tests.unit.service.watches import Loop, Reader, prefix, start_watches
 
 PROGRESS = etcd.WatchRequest(progress_request={})
 
@@ -42,14 +39,6 @@ async def node() -> AsyncIterator[Node]:
     node = await start_node(Limits(), other=etcd_api())
     yield node
     await node.close()
-
-
-def watch_charge(node: Node) -> WatchCharge:
-    return WatchCharge(node.api.accounting, "client", FakeHolder(), quota=lambda: None)
-
-
-def any_range(node: Node, start: bytes, end: bytes | None) -> WatchedRange:
-    return WatchedRange(node.api.access_control, ANYONE, GetRange(start, end, 1, 1), (start, end))
 
 
 class Stream:

@@ -12,7 +12,7 @@ from raftkv.backup.buckets.rados import RadosBucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Target, recover
 from raftkv.client import SyncClient
-from tests.cluster.test_values_in_store import check_crash_and_restore
+from tests.cluster.offloaded_values import check_crash_and_restore
 from tests.support.ceph import Ceph
 
 

@@ -22,7 +22,7 @@ from raftkv.backup.buckets import s3 as s3_module
 from raftkv.backup.buckets.s3 import S3Bucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.errors import ConfigError, StoreUnavailable
-from tests.cluster.test_values_in_store import check_crash_and_restore
+from tests.cluster.offloaded_values import check_crash_and_restore
 from tests.support.s3 import KEY, SECRET, S3Server
 
 

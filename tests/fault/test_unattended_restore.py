@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import LockHeld, NotFound
-from tests.cluster.test_monitoring import Prometheus
+from tests.cluster.prometheus import Prometheus
 from tests.deployed.cluster import DeployedCluster, deployed
 from tests.support.ceph import Ceph
 from tests.support.waiting import HANG_S, wait_settled, wait_until

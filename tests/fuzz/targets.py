@@ -49,14 +49,14 @@ from raftkv.storage.journal.segment_header import SegmentHeader, decode_header, 
 from raftkv.storage.snapshot import codec
 from raftkv.storage.snapshot.codec import Chunk
 from tests.fuzz import http
-from tests.golden.test_state_formats import (
+from tests.golden.sample_states import (
     COMMANDS,
     LOG_TIME_MS,
     TOKEN_COMMANDS,
     machine_with_tokens,
     sample_machine,
 )
-from tests.unit.node.peers.test_handshake import acceptor, admission_state, dialer
+from tests.unit.node.peers.handshakes import acceptor, admission_state, dialer
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, dump, pages_of
 
 GOLDEN = Path(__file__).parents[1] / "golden"

@@ -34,8 +34,8 @@ from raftkv.node import startup
 from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import MemoryDisk
-from tests.unit.node.peers.test_handshake import MEMBERSHIP, acceptor, admission_state
-from tests.unit.storage.journal.test_journal_golden import GOLDEN as JOURNAL
+from tests.unit.node.peers.handshakes import MEMBERSHIP, acceptor, admission_state
+from tests.unit.storage.journal.golden_files import GOLDEN as JOURNAL
 
 HERE = Path(__file__).parent
 REMEDY = "start the release that wrote it, or a newer one"

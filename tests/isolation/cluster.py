@@ -53,10 +53,10 @@ from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.requests.first_commands import first_command
 from raftkv.service.writes.dispatch import NODE_OWNER
+from tests.contract.cold_values import CLUSTER, Store
 from tests.contract.conftest import Node, start_node
 from tests.contract.http2 import Http2
 from tests.contract.plain import Http
-from tests.contract.test_cold_values import CLUSTER, Store
 from tests.contract.tokens import SampleToken, make_token
 from tests.isolation.calls import NODES, RPCS, VALUE_BYTES_MAX, Call
 from tests.isolation.teams import LARGE_BYTES, OFFLOADED_BYTES, TTL_MS, Team, initial_writes

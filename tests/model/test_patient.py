@@ -7,8 +7,8 @@ import pytest
 from tests.model.checker import check
 from tests.model.history import Violation
 from tests.model.patient import derive_log
+from tests.model.runs import A, Run
 from tests.model.store import Append, Delete, Get, Put, Range
-from tests.model.test_checker import A, Run
 
 
 def check_responses(run: Run, *, other_writers: bool = False) -> None:

@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import SyncClient
+from tests.releases.archives import assert_has_every_value, extract, raftkv
 from tests.releases.history import RELEASES, TODAY, MixedCluster, Release, checkout
 from tests.releases.stored_values import settings, start_and_write_values
-from tests.releases.test_stored_data import extract, raftkv
-from tests.releases.test_stored_values import assert_has_every_value
 from tests.support.waiting import wait_until
 
 WITH_MOVES = RELEASES[3:]  # Earlier ones switched at once, and copied nothing.

@@ -12,11 +12,10 @@ from raftkv.backup.reading.recovery import History, Target
 from raftkv.backup.repair.check import Check
 from raftkv.config.secrets import read_backup_keys
 from raftkv.restore.restore import open_store
-from tests.releases import test_stored_data, test_stored_values
-from tests.releases.test_stored_data import extract, raftkv
+from tests.releases.archives import DATA_ARCHIVES, VALUE_ARCHIVES, extract, raftkv
 
 
-@pytest.mark.parametrize("archive", [*test_stored_data.ARCHIVES, *test_stored_values.ARCHIVES])
+@pytest.mark.parametrize("archive", [*DATA_ARCHIVES, *VALUE_ARCHIVES])
 def test_every_offered_moment_is_sound(archive: Path, tmp_path: Path, monkeypatch) -> None:
     extract(archive, tmp_path, monkeypatch)
     for directory in (tmp_path / "store", *tmp_path.glob("mirror")):

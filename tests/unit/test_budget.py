@@ -2,26 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.budget import EVICTION_CANDIDATES_MAX, Allocation, Budget
-
-
-@dataclass(eq=False)
-class FakeHolder:
-    is_idle: bool = False
-    evictable: bool = True
-    ended: bool = False
-
-    def evict(self) -> bool:
-        self.ended = self.evictable
-        return self.evictable
-
-
-BUSY = FakeHolder(evictable=False)
+from tests.unit.holders import FakeHolder
 
 
 def take_parts(budget: Budget, caller: str, *holders: FakeHolder) -> list[Allocation]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.campaigns.careless_operator.plan import NODES
 from tests.chart.pods import Namespace, Pod
 from tests.chart.rendering import NAME, objects, one, pod_of
-from tests.cluster.test_init_hosts import FOUNDERS
+from tests.cluster.workstations import FOUNDERS
 from tests.documentation.runbook import steps
 from tests.support.waiting import HANG_S, wait_until
 

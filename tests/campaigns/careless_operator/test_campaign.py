@@ -7,7 +7,7 @@ import pytest
 from tests.campaigns.careless_operator.deployments import Hosts, Pods
 from tests.campaigns.careless_operator.oracle import Oracle
 from tests.campaigns.careless_operator.plan import plan
-from tests.cluster.test_init_hosts import FOUNDERS, workstation
+from tests.cluster.workstations import FOUNDERS, workstation
 from tests.model.history import Violation
 from tests.releases.history import ROOT
 from tests.support.seeds import seeds

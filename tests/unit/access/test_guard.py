@@ -52,7 +52,10 @@ from raftkv.model import Applied
 from raftkv.server.logs import values_of
 from raftkv.system.clock import deadline_in
 from tests.contract.tokens import CHOSEN_SECRET_COST, SampleToken, make_token
-from tests.unit.kv.test_machine_model import Commands
+from tests.unit.access.bench import Harness, harness
+from tests.unit.kv.commands import Commands
+
+__all__ = ["harness"]
 
 # --- Token format and hashes -----------------------------------------------------------------------------
 
@@ -204,44 +207,6 @@ def test_bucket_holds_one_second_of_tokens_and_refills() -> None:
 
 
 # --- the guard -------------------------------------------------------------------------------------------
-
-
-class Harness:
-    """A state machine and a guard with a virtual clock. `refresh` simulates catching up with the leader."""
-
-    def __init__(self) -> None:
-        self.machine = Machine()
-        self.now = 1000.0
-        self.verified = 0
-        self.refreshed = 0
-        self.on_refresh: Callable[[], None] = lambda: None
-        self.hasher = Hasher()
-        self.guard = Guard(lambda: self.machine.tokens, self.hasher, self.refresh, clock=lambda: self.now)
-
-    async def refresh(self) -> None:
-        self.refreshed += 1
-        self.on_refresh()
-
-    def run(self, command: Command) -> None:
-        self.machine.apply(self.machine.applied_index + 1, 0, command)
-
-    def add_token(self, *grants: tuple[str, bytes], **options: int) -> SampleToken:
-        token = make_token(*grants, **options, cost=CHOSEN_SECRET_COST)
-        self.run(CreateToken(token.record))
-        return token
-
-
-@pytest.fixture
-async def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
-    harness = Harness()
-    original = hasher.is_secret_of
-
-    def counted(secret: bytes, token: Token) -> bool:
-        harness.verified += 1
-        return original(secret, token)
-
-    monkeypatch.setattr(hasher, "is_secret_of", counted)
-    return harness
 
 
 def bearer(token: SampleToken) -> str:

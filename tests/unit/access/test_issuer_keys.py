@@ -21,7 +21,7 @@ from raftkv.access.issuers import (
     VerifiedIdentity,
 )
 from raftkv.errors import ConfigError, NotReady, Unauthenticated
-from tests.contract.test_identities import issuer
+from tests.contract.issuers import issuer
 from tests.support.issuer import AUDIENCE, SUBJECT, Issuer
 
 __all__ = ["issuer"]

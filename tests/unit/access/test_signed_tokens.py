@@ -18,7 +18,7 @@ from raftkv.errors import Unauthenticated
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import User
 from raftkv.system.clock import deadline_in
-from tests.unit.access.test_guard import Harness, harness
+from tests.unit.access.bench import Harness, harness
 
 __all__ = ["harness"]
 

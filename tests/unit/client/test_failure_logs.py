@@ -10,7 +10,7 @@ import pytest
 from raftkv.client import Client, ClientError, Written, mirror
 from raftkv.client.responses import Problem, error_of
 from raftkv.objects.replication.replicator import _LogWatch
-from tests.unit.client.test_mirror import Watch
+from tests.unit.client.scripted_watch import Watch
 from tests.unit.client.virtual import N1, in_virtual_time
 
 

@@ -3,46 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client import Change, Client, Item, Unavailable, mirror
-from raftkv.client.mirror import Mirror, Snapshot
+from raftkv.client import Change, Item, Unavailable, mirror
+from raftkv.client.mirror import Snapshot
 from raftkv.client.responses import deadline_exceeded
 from raftkv.client.watching import OpenWatch, Update
-from tests.unit.client.virtual import N1, NEVER_S, in_virtual_time, now_s
+from tests.unit.client.scripted_watch import Watch
+from tests.unit.client.virtual import in_virtual_time, now_s
 
 LISTING = Update(1, [Change(1, "put", "app/a", Item("app/a", None, "", 1, 1, 1))], is_listing=True)
-
-
-class Watch:
-    """Stands in for `follow`. `script` has updates to yield, errors to raise, and seconds to pause."""
-
-    def __init__(self) -> None:
-        self.script: list[Update | Exception | float] = []
-        self.opened_at: list[float] = []
-        self.is_open = False
-
-    async def follow(self, *_: object) -> AsyncIterator[Update]:
-        self.opened_at.append(now_s())
-        self.is_open = True
-        try:
-            while True:
-                step = self.script.pop(0) if self.script else NEVER_S
-                if isinstance(step, Exception):
-                    raise step
-                if isinstance(step, Update):
-                    yield step
-                else:
-                    await asyncio.sleep(step)
-        finally:
-            self.is_open = False
-
-    def mirror(self, *script: Update | Exception | float, wait: bool = True) -> Mirror:
-        self.script = list(script)
-        return Client(N1, timeout_s=20).mirror("app/", wait=wait)
 
 
 @pytest.fixture

@@ -16,15 +16,10 @@ from typing import Any, NamedTuple
 import pytest
 import yaml
 
-ROOT = Path(__file__).parents[3]
-MONITORING = ROOT / "cluster" / "monitoring"
+from tests.unit.cluster.alert_rules import MONITORING, ROOT, RULES
+
 RECORDINGS_DIR = Path(__file__).parents[1] / "recordings"
 OPERATIONS = (ROOT / "docs" / "operations.md").read_text()
-RULES: list[dict[str, Any]] = [
-    rule
-    for group in yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"]
-    for rule in group["rules"]
-]
 
 
 STEP_S = 30

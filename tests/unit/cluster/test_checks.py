@@ -26,7 +26,7 @@ from cluster.diagnosis.readings import Readings
 from cluster.diagnosis.survey import Node
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
 from raftkv.system.phrases import phrase, readable
-from tests.unit.cluster.test_health import node, peers, unreachable_node
+from tests.unit.cluster.statuses import node, peers, unreachable_node
 
 LIMITS = {"limits": [{"name": "connections_max", "value": 10_000}]}
 HEALTHY: Mapping[str, float] = {

@@ -25,7 +25,8 @@ from cluster.formats import (
 )
 from cluster.formats.records import Ambiguity, Damaged, Entry, FormatError
 from raftkv.client.encoding import bytes_of, key_text
-from tests.unit.system.test_text_files import saved
+from tests.unit.cluster.sample_data import BYTES, DATA, TEXT
+from tests.unit.system.saved_text import saved
 
 __all__ = ["saved"]
 
@@ -340,16 +341,6 @@ def test_an_export_truncated_at_any_byte_is_detected():
 
 
 # --- round trips ---
-
-AWKWARD = [
-    *"/ \t\r\n\"'\\$`#=,;:-.~\0\x85\u2028\ufeffaAé",
-    *("..", "\r\n", "key", "value", "$base64", "<<", "null", "no", "007", "header", "kvs", ".git"),
-    directory.MANIFEST,
-    '# raftkv key: "x"',
-]
-TEXT = st.lists(st.sampled_from(AWKWARD), max_size=6).map("".join) | st.text(max_size=8)
-BYTES = TEXT.map(str.encode) | st.binary(max_size=4)
-DATA = st.dictionaries(BYTES.filter(bool).map(key_text), BYTES, max_size=6)
 
 
 def entries(data):

@@ -21,7 +21,7 @@ from raftkv.node.copies import Original
 from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.health.verdict import find_problems
 from tests.unit.cluster.commands import running as cli
-from tests.unit.cluster.test_health import node, peers
+from tests.unit.cluster.statuses import node, peers
 from tests.unit.fake_node import FakeNode, Reply, problem
 
 

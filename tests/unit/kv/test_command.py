@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.operations import Command, Get, Put
-from tests.unit.kv.test_machine_model import AnyCommand
+from tests.unit.kv.commands import AnyCommand
 
 LogTimes = st.integers(0, 2**64 - 1)
 

@@ -15,8 +15,8 @@ from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
 from raftkv.model import Reference, Result
 from tests.support.seeds import sample
-from tests.unit.kv.test_machine_table import SMALL_SIZES
-from tests.unit.kv.test_range_deletes import apply, check_totals, started
+from tests.unit.kv.table_sizes import SMALL_SIZES
+from tests.unit.kv.totals import apply, check_totals, started
 
 EVERYTHING = GetRange(b"", None, ALL_KEYS, bytes_max=1 << 30)
 

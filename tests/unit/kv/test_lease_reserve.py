@@ -5,7 +5,7 @@ import pytest
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import GrantLease, LeasedPut, SetPrefixQuota, Touch
 from raftkv.kv.quotas import PrefixQuota
-from tests.unit.kv.history.test_summaries import begin, run
+from tests.unit.kv.history.summaries import begin, run
 
 
 @pytest.fixture(autouse=True)

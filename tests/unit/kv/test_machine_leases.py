@@ -50,7 +50,7 @@ from raftkv.kv.record import lease
 from raftkv.kv.table import Table
 from raftkv.model import Result
 from tests.support.seeds import sample
-from tests.unit.kv.history.test_window import reloaded
+from tests.unit.snapshot_samples import reloaded
 
 MIB = 1 << 20
 

@@ -14,10 +14,9 @@ from hypothesis import strategies as st
 from raftkv.kv import table as table_module
 from raftkv.kv.table import Table, TableView
 from tests.support.seeds import sample
+from tests.unit.kv.table_sizes import SIZES, SMALL_SIZES
 
-SIZES = ("BLOCK_KEYS_MAX", "_BLOCK_KEYS_HALF", "_BLOCK_KEYS_LOW", "_BLOCK_KEYS_LOADED")
 REAL_SIZES = {name: getattr(table_module, name) for name in SIZES}
-SMALL_SIZES = dict(zip(SIZES, (8, 4, 2, 6), strict=True))
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -23,7 +23,7 @@ from raftkv.kv.operations.users import (
     SwitchAuth,
 )
 from raftkv.kv.tokens import REVOKED_WITH_CREATOR, Grant, Permission, Role, User
-from tests.unit.kv.test_machine_tokens import make_token, run
+from tests.unit.kv.tokens import make_token, run
 
 READ_A = Permission(b"a", b"", reads=True, writes=False)
 

@@ -44,6 +44,7 @@ from raftkv.kv.operations.put import LeasedPut
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import PutReference, RecallValues, TrimHistory, WithValues
 from raftkv.model import Reference
+from tests.unit.kv.permission_checks import Checks
 from tests.unit.kv.stored_log import VALUE, Log
 
 LEASE = 7
@@ -65,16 +66,6 @@ def log() -> Log:
 
 def ranges(*steps, compared=(b"b", b"c"), failure=()) -> RangeTransaction:
     return RangeTransaction((), steps, failure, ranges=(RangeCompare(*compared, "version", ">", 0),))
-
-
-class Checks(list):
-    """Records the permissions that an operation asks for, and has none beyond them."""
-
-    def may_all(self, role: str, prefix: bytes) -> bool:
-        return (role, prefix) == ("write", b"own/")
-
-    def __getattr__(self, name: str):
-        return lambda *arguments: self.append((name.removeprefix("check_"), *arguments))
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ from raftkv.kv.quotas import BeyondQuota, PrefixQuota
 from tests.support.seeds import seeds
 from tests.unit.kv.logs import shrink_steps
 from tests.unit.kv.stored_log import VALUE, Log
-from tests.unit.kv.test_replay import assert_totals
+from tests.unit.kv.totals import assert_totals
 from tests.unit.snapshot_samples import reloaded
 
 HOUR_MS = 3_600_000

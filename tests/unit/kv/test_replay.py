@@ -13,12 +13,12 @@ from raftkv.kv.idempotency import KEEP_MS, IdempotencyTable, Known, Qualified
 from raftkv.kv.image import Layout
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Forwarded
-from raftkv.kv.usage import Usage
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch
 from tests.releases.history import RELEASES
 from tests.releases.stored_logs import FILE_NAME, describe, read_logs
 from tests.unit.kv.logs import TOPICS, log_of, shrink_steps
 from tests.unit.kv.rebuilding import assert_rebuilds
+from tests.unit.kv.totals import assert_totals
 from tests.unit.snapshot_samples import reloaded
 
 FROZEN = sorted(Path(__file__).parents[2].glob(f"golden/releases/*/{FILE_NAME}"))
@@ -61,19 +61,6 @@ def test_results_depend_on_neither_step_sizes_nor_restarts(topic: str, monkeypat
     for outcome, (*_, command, expected) in zip(outcomes, log, strict=True):  # Lazy items are read this late.
         assert outcome == expected, command
     assert machine.state_hash == state_hash
-
-
-def assert_totals(machine: Machine) -> None:
-    """What commands maintain step by step equals a count of the keys."""
-    machine.seal()
-    items = machine.scan(b"", None, machine.keys)
-    for prefix, account in machine.quotas.accounts.items():
-        sizes = [len(item.key) + item.size for item in items if item.key.startswith(prefix)]
-        assert account.used == Usage(len(sizes), sum(sizes))
-    attached = [(lease.id, key) for lease in machine.leases for key in machine.leases.keys_of(lease.id)]
-    assert attached == sorted((item.lease, item.key) for item in items if item.lease)
-    assert machine.objects.live_bytes == sum(item.size for item in items if item.reference)
-    assert machine.objects.large_count == sum(item.reference.large for item in items if item.reference)
 
 
 @pytest.mark.parametrize("topic", ["keys", "locks", "quotas", "cold_values"])

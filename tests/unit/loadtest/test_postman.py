@@ -4,28 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
 from urllib.parse import unquote
 
 from raftkv.api.pipeline.router import match
 from raftkv.api.pipeline.routes import BY_QUERY, ROUTES
 from raftkv.api.rest.openapi import document
-
-FOLDER = Path(__file__).parents[3] / "loadtest" / "postman"
-COLLECTION = json.loads((FOLDER / "raftkv.postman_collection.json").read_text())
-
-
-def requests(folder: dict[str, Any] = COLLECTION) -> Iterator[dict[str, Any]]:
-    for item in folder["item"]:
-        if "item" in item:
-            yield from requests(item)
-        else:
-            yield item
-
-
-ALL = list(requests())
+from tests.unit.loadtest.collection import ALL, FOLDER
 
 
 def test_every_documented_operation_has_a_request() -> None:

@@ -50,8 +50,8 @@ from raftkv.system.clock import deadline_in, now_s
 from tests.sim.bucket import MemoryBucket
 from tests.support.waiting import until
 from tests.unit.leader import OLD, Leader
-from tests.unit.node.test_node import UNREACHABLE, form, started
-from tests.unit.node.test_rollback_detection import Inline
+from tests.unit.node.inline_executors import Inline
+from tests.unit.node.starting import UNREACHABLE, form, started
 from tests.unit.raft_port import Node, instance_of
 
 ALONE = UNREACHABLE[:1]

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -18,21 +16,16 @@ from raftkv.access.bootstrap import REMEDY
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember
 from raftkv.model import Identity, Member, Membership
-from raftkv.node import startup
-from raftkv.node.peers import identity
 from raftkv.node.peers.admission import AdmissionState
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.membership import Remove, changed
 from raftkv.server.replace_lost import REPLACING, replace_if_lost, replace_lost_member
-from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.reserve import JOURNAL_FILES, RESERVE_FILE_BYTES
-from raftkv.storage.journal.wal import Wal
 from raftkv.system.clock import now_s
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
+from tests.unit.node.starting import UNREACHABLE, form, started
 from tests.unit.raft_port import SECRET, Node, instance_of, until
-
-UNREACHABLE = (Member("n1", "127.0.0.1:1", "http://n1"), Member("n3", "127.0.0.1:1", "http://n3"))
 
 
 async def test_a_node_stops_once_a_majority_reports_its_removal(
@@ -232,32 +225,3 @@ async def test_a_journal_that_has_used_its_part_can_still_record_the_next_snapsh
         assert not reserve.release_for_journal(1)
         await n1.snapshots.create()
         assert reserve.release_for_journal(1)
-
-
-@asynccontextmanager
-async def started(
-    directory: Path,
-    members: tuple[Member, ...],
-    on_fatal: Any = pytest.fail,
-    settings: dict[str, Any] | None = None,
-    **options: Any,
-) -> AsyncIterator[RaftNode]:
-    node = RaftNode(
-        NodeSettings("n1", directory, members, (SECRET,), ("127.0.0.1", 0), **(settings or {})),
-        on_fatal=on_fatal,
-        **options,
-    )
-    try:
-        await node.start()
-        yield node
-    finally:
-        await node.stop()
-
-
-def form(directory: Path, name: str, founding: Membership) -> None:
-    """Creates the disk of a member of a newly founded cluster."""
-    identity.adopt(directory, name, founding)
-    (directory / "journal").mkdir()
-    wal = Wal.open(OsDisk(directory / "journal"))
-    startup.bootstrap(wal, founding)
-    wal.close()

@@ -12,7 +12,7 @@ from raftkv.kv.operations import Put
 from raftkv.node.raft_node import RaftNode
 from raftkv.raft.health.assessment import Condition
 from raftkv.raft.journal_syncs import SYNC_S_MAX
-from tests.unit.node.test_administration import Bench, bench
+from tests.unit.node.bench import Bench, bench
 from tests.unit.raft.bench import leader_with_lagging_follower
 from tests.unit.raft.health.bench import UNFIT, afflict
 

@@ -9,7 +9,7 @@ import pytest
 from raftkv.node.staleness import Staleness
 from raftkv.raft.messages import AppendEntries
 from tests.unit.raft.bench import Node, Trio
-from tests.unit.raft.core.test_failover import kill
+from tests.unit.raft.core.failover import kill
 from tests.unit.raft.health.bench import Cluster
 
 STEP_S = 0.02

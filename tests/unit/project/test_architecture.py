@@ -348,6 +348,20 @@ def test_relative_imports_of_a_package_start_at_the_package() -> None:
     assert violations("raftkv.kv", "from . import command", package=True) == []
 
 
+# These files run the tests of other files again: over another protocol, or with a guard removed.
+REPEATING_TESTS = {"test_http2.py", "test_http_repeated_over_tls.py", "test_guards.py"}
+
+
+def test_tests_share_code_only_through_support_modules() -> None:
+    importers = {
+        path.name
+        for path in (ROOT / "tests").rglob("*.py")
+        for _, name in imports("tests", path.read_text())
+        if re.match(r"tests\..*\btest_", name)
+    }
+    assert importers == REPEATING_TESTS
+
+
 HANDLERS = (
     "raftkv.api.rest",
     "raftkv.api.etcd.services",

@@ -16,7 +16,7 @@ from raftkv.raft.requests.lease_deadlines import STEP_S_MAX
 from raftkv.raft.requests.proposals import EXPIRE_S
 from tests.support.hooks import set_hooks
 from tests.unit.raft.bench import Node, Trio
-from tests.unit.raft.snapshots.test_compaction import Solo
+from tests.unit.raft.snapshots.solo import Solo
 
 PUT = encode(Put(b"a", b"1"))
 

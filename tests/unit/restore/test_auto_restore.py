@@ -4,7 +4,7 @@ import os
 import re
 import shlex
 import shutil
-from contextlib import closing, suppress
+from contextlib import suppress
 from itertools import count
 from unittest.mock import patch
 
@@ -21,22 +21,19 @@ from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import BadRequest
 from raftkv.kv.operations import Put
 from raftkv.levels import LEVEL_MIN
-from raftkv.model import Member, Membership, StoreIdentity
-from raftkv.node.auto_restore import Blocked, Inspected, Request, Staged
-from raftkv.node.data_directory import STAGING_DIRECTORY, DataDirectory
-from raftkv.node.peers.forming import NO_BACKUP, Persist
+from raftkv.model import StoreIdentity
+from raftkv.node.auto_restore import Blocked, Inspected
+from raftkv.node.data_directory import STAGING_DIRECTORY
+from raftkv.node.peers.forming import NO_BACKUP
 from raftkv.node.related_clusters import RelatedClusters
-from raftkv.node.settings import AutoRestoreSettings
-from raftkv.restore.auto_restore import run
 from raftkv.restore.automatic import Current, Inspection, decide
 from raftkv.restore.inspection import inspect_store
 from raftkv.restore.restore import open_store
-from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.storage.encryption import DiskKeys
 from tests.unit.cluster.commands.running import run as run_command
-from tests.unit.restore.test_branches import Backups
+from tests.unit.restore.automatic import MEMBERS, A, B, C, opened, source_of, start
+from tests.unit.restore.branches import Backups
 
-A, B, C = (letter * 32 for letter in "abc")
-MEMBERS = (Member("n1", "127.0.0.1:11", "https://another-client-url:10"),)
 WRITES = [Put(b"key", b"%d" % number) for number in range(6)]
 
 
@@ -49,36 +46,10 @@ def backups(tmp_path):
     return Backups(tmp_path)
 
 
-def opened(path):
-    return closing(DataDirectory.open(path, "n1", NOT_ENCRYPTED, None))
-
-
-def start(backups, disk=None, *, store="store", mirror="", keys=NOT_ENCRYPTED, level=1):
-    """Does what a sole member does, by default on a new disk. Returns None if it has formed already."""
-    root = backups.directory
-    with opened(root / (disk or f"disk-{next(backups.numbers)}")) as data:
-        if data.stored.founding is not None:
-            return None
-        urls = ((root / store).as_uri(), mirror and (root / mirror).as_uri())
-        settings = AutoRestoreSettings(*urls, {}, requires_tokens=False, module=run.__module__)
-        identity = data.stored.identity
-        wanted = Membership("", MEMBERS, (("n1", identity.instance),), level=level)
-        request = Request(settings, keys, identity, MEMBERS, str(data.path / STAGING_DIRECTORY), wanted)
-        outcome = run(request, lambda _: None)
-        if isinstance(outcome, Staged):
-            data.join_cluster(Persist(outcome.founding))
-        return outcome
-
-
 def other_clusters(store, own):
     related = RelatedClusters(store, own, lambda: DEFAULT_RETENTION)
     related.refresh(0)
     return related.unrelated
-
-
-def source_of(outcome):
-    assert isinstance(outcome, Staged), outcome
-    return outcome.founding.predecessors[0].cluster
 
 
 def test_a_store_without_backups_is_left_alone(backups, tmp_path):

@@ -19,8 +19,8 @@ from raftkv.levels import LEVEL_MIN
 from raftkv.node.related_clusters import RETRY_S, RelatedClusters
 from tests.unit.backup_samples import TIME_MS
 from tests.unit.cluster.commands.running import run
-from tests.unit.restore.test_auto_restore import A, B, C, source_of, start
-from tests.unit.restore.test_branches import Backups
+from tests.unit.restore.automatic import A, B, C, source_of, start
+from tests.unit.restore.branches import Backups
 
 DAY_S = 86_400
 

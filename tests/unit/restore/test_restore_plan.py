@@ -21,7 +21,7 @@ from raftkv.node.restore import Restored
 from raftkv.restore.restore import NewCluster, restore_from
 from raftkv.restore.values import Destination
 from tests.unit.backup_samples import CLUSTER, Source
-from tests.unit.node.test_restore import MEMBERS
+from tests.unit.node.members import MEMBERS
 
 NEW = "ab" * 16
 

@@ -14,7 +14,7 @@ from raftkv.raft.membership import encode_membership
 from raftkv.restore import restore, source_check
 from tests.unit.backup_samples import TERM, Source
 from tests.unit.cluster.commands.running import run
-from tests.unit.restore.test_branches import Backups
+from tests.unit.restore.branches import Backups
 from tests.unit.snapshot_samples import MEMBERSHIP
 
 

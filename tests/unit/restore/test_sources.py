@@ -15,9 +15,9 @@ from raftkv.restore.etcd_snapshot import read_snapshot, snapshot_path
 from raftkv.restore.restore import NewCluster, restore_from
 from raftkv.restore.values import Destination
 from raftkv.storage.snapshot.codec import encode_manifest
-from tests.etcd.test_snapshot_file import machine_of, saved
+from tests.etcd.snapshot_files import machine_of, saved
 from tests.unit.backup_samples import Source
-from tests.unit.restore.test_restore import MEMBERS, NEW
+from tests.unit.restore.backups import MEMBERS, NEW
 
 HASH_BYTES = 32
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 
 import pytest
 
 from raftkv.server.logs import LogWriter
 from tests.support.waiting import HANG_S, wait_until
+from tests.unit.server.pipes import fill
 
 
 @pytest.fixture
@@ -18,16 +18,6 @@ def pipe() -> Iterator[tuple[int, int]]:
     yield ends
     for end in ends:
         os.close(end)
-
-
-def fill(descriptor: int) -> int:
-    """Fills the pipe and returns the number of bytes written."""
-    os.set_blocking(descriptor, False)
-    size = 0
-    with suppress(BlockingIOError):
-        while True:
-            size += os.write(descriptor, b"x" * 4096)
-    return size
 
 
 @pytest.mark.parametrize("blocking", [True, False])

@@ -15,7 +15,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.system import clock
 from tests.unit.client.virtual import virtual_runner
 from tests.unit.kv.stored_log import digest
-from tests.unit.service.test_service import make_service
+from tests.unit.service.services import make_service
 
 
 def in_virtual_time(test):

@@ -34,7 +34,7 @@ from raftkv.service import resources
 from raftkv.service.capacity import Capacity, is_dispensable
 from raftkv.service.resources import Reading
 from tests.support.seeds import sample
-from tests.unit.kv.test_machine_model import Commands
+from tests.unit.kv.commands import Commands
 
 MIB = 1 << 20
 

@@ -41,7 +41,7 @@ from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from tests.unit.client.virtual import now_s
 from tests.unit.service.bench import cold_service, forwarding, in_virtual_time, settle, write
-from tests.unit.service.test_service import make_service
+from tests.unit.service.services import make_service
 
 SIZE = VALUE_BYTES_MIN
 VALUES = {b"a": b"2" * SIZE, b"b": b"3" * SIZE, b"c": b"1" * SIZE}

@@ -31,7 +31,7 @@ from raftkv.service.writes.idempotency import SHARE_STEP_MS, RecentUsage, keyed
 from raftkv.service.writes.long_lived import OUTCOME_BYTES, STEP_BYTES
 from raftkv.system.clock import deadline_in
 from tests.unit.service.bench import forwarding, in_virtual_time, settle, write
-from tests.unit.service.test_service import PUT, make_service
+from tests.unit.service.services import PUT, make_service
 
 SWAP = Put(b"k", bytes(72), return_previous=True)  # Its record has 100 bytes.
 

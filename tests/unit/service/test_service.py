@@ -41,22 +41,14 @@ from raftkv.kv.operations import (
 from raftkv.kv.operations.put import Written
 from raftkv.kv.tokens import Grant, Token
 from raftkv.model import Applied, IdempotencyMismatch, Item
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import Freshness
 from raftkv.service.writes.dispatch import ENTRY_BYTES_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
-from tests.contract.local import LocalConsensus
-from tests.unit.test_budget import BUSY
-
-PUT = Put(b"a", b"1")
-
-
-def make_service(level: int = PROTOCOL, **bounds: Any) -> tuple[LocalConsensus, KVService]:
-    consensus = LocalConsensus(level=level)
-    return consensus, KVService(consensus, name="n1", **bounds)
+from tests.unit.holders import BUSY
+from tests.unit.service.services import PUT, make_service
 
 
 async def start_write(service: KVService, command: Command, size: int = 0) -> asyncio.Task[Applied]:

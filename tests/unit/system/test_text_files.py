@@ -19,22 +19,9 @@ from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.files import ApiFiles
 from raftkv.system.text_files import NotText, content_lines, decode_text, strip_json_comments
 from tests.support.certificates import Certificates
+from tests.unit.system.saved_text import saved
 
-SAVED_AS = {
-    "utf-8": lambda text: text.encode(),
-    "utf-8 with a BOM": lambda text: text.encode("utf-8-sig"),
-    "crlf": lambda text: text.replace("\n", "\r\n").encode(),
-    "cr": lambda text: text.replace("\n", "\r").encode(),
-    "powershell": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
-    "utf-16 big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "utf-16 without a BOM": lambda text: text.encode("utf-16-le"),
-    "utf-32": lambda text: text.encode("utf-32"),
-}
-
-
-@pytest.fixture(params=SAVED_AS)
-def saved(request):
-    return SAVED_AS[request.param]
+__all__ = ["saved"]
 
 
 def test_text_is_the_same_however_it_was_saved(saved):

@@ -14,7 +14,7 @@ from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptDenials, Obje
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.errors import SnapshotMissing
 from tests.sim.bucket import MemoryBucket
-from tests.unit.backup.buckets.test_rados import binding  # noqa: F401 (a fixture)
+from tests.unit.backup.buckets.rados_bucket import binding  # noqa: F401 (a fixture)
 
 KINDS = {
     "directory": lambda path: open_bucket((path / "my store").as_uri(), {}),

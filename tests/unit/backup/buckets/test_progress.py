@@ -13,7 +13,7 @@ from raftkv.backup.buckets import rados
 from raftkv.backup.buckets.progress import FILE_PIECE_BYTES, Abandoned, ReadProgress, read_stream
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.tiered.objects import Copies
-from tests.unit.backup.buckets.test_rados import binding, bucket
+from tests.unit.backup.buckets.rados_bucket import binding, bucket
 
 __all__ = ["binding", "bucket"]
 

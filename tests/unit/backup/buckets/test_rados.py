@@ -6,7 +6,6 @@ import errno
 import shlex
 import sys
 import threading
-import weakref
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -22,23 +21,12 @@ from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 from tests.unit.backup.buckets.mock_rados import Binding, Handle
+from tests.unit.backup.buckets.rados_bucket import PLACE, binding, bucket
 
-PLACE = Location("pool", "space")
+__all__ = ["binding", "bucket"]
+
 SET_UP = ["connect", "namespace space", "full_try"]
 ENDED = [*SET_UP, "close", "shutdown"]
-
-
-@pytest.fixture
-def binding(monkeypatch: pytest.MonkeyPatch) -> Binding:
-    binding = Binding()
-    monkeypatch.setattr(rados, "load_binding", lambda: binding)
-    monkeypatch.setattr(rados, "_open_handles", weakref.WeakSet())
-    return binding
-
-
-@pytest.fixture
-def bucket(binding: Binding) -> RadosBucket:
-    return RadosBucket(PLACE)
 
 
 def reason_of(request: Callable[..., object], *arguments: object) -> str:

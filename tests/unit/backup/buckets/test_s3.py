@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.backup.buckets import s3
 from raftkv.errors import SnapshotMissing, StoreUnavailable
-from tests.unit.backup.buckets.test_store_errors import refusal
+from tests.unit.backup.buckets.refusals import refusal
 
 
 class Client:

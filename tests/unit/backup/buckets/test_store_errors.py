@@ -22,14 +22,9 @@ from raftkv.backup.shipping.worker import Failures
 from raftkv.errors import ConfigError, SnapshotDamaged, StoreUnavailable
 from raftkv.storage.encryption import PIECE_BYTES
 from tests.sim.bucket import MemoryBucket
+from tests.unit.backup.buckets.refusals import refusal
 
 URL = "http://127.0.0.1"
-
-
-def refusal(status: int, code: str = "Other") -> exceptions.ClientError:
-    return exceptions.ClientError(
-        {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}, ""
-    )
 
 
 class FailingClient:

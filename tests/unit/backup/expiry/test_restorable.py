@@ -9,7 +9,7 @@ from raftkv.backup.expiry.restorable import Restorable
 from raftkv.backup.expiry.retention import Window
 from raftkv.backup.reading.recovery import History
 from raftkv.backup.shipping.snapshot_shipper import ShipperInput
-from tests.unit.backup.shipping.test_snapshot_shipper import Node
+from tests.unit.backup.shipping.snapshot_shipping import Node
 from tests.unit.backup_samples import Source, log_time_ms
 from tests.unit.snapshot_samples import CLUSTER
 

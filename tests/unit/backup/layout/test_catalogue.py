@@ -10,32 +10,7 @@ from msgspec.structs import replace
 from raftkv.backup.expiry.retention import SPACING_SHARE, Newest, Window, prunable
 from raftkv.backup.layout.catalogue import Catalogue, Chain, Section
 from raftkv.backup.layout.publishing import is_worth_sending
-from raftkv.backup.layout.uploads import Upload
-from raftkv.storage.snapshot.codec import snapshot_id
-from tests.unit.snapshot_samples import CLUSTER
-
-MINUTE_MS = 60_000
-
-
-def make_snapshot(minute: int, **fields: object) -> Upload:
-    """Returns a snapshot at log entry 10 * minute + 1."""
-    name = snapshot_id(index=10 * minute + 1, term=1, revision=minute, time_ms=0, cluster=CLUSTER)
-    return Upload(
-        name=name,
-        snapshot=name,
-        term=1,
-        publisher="n1",
-        time_ms=0,
-        chunks=1,
-        manifest_sha256="",
-        log_time_ms=minute * MINUTE_MS,
-        state="whole",
-        **fields,  # type: ignore[arg-type]
-    )
-
-
-def make_catalogue(*minutes: int, log: tuple[Chain, ...] = (Chain(2),)) -> Catalogue:
-    return Catalogue(cluster=CLUSTER, log=log).with_uploads(*map(make_snapshot, minutes))
+from tests.unit.backup.layout.catalogues import MINUTE_MS, make_catalogue, make_snapshot
 
 
 def pruned_minutes(catalogue: Catalogue, window_minutes: int, now: int) -> list[int]:

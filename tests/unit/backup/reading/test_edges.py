@@ -30,6 +30,7 @@ from raftkv.restore.restore_plan import Claim, Records, RestorePlan, make_plan, 
 from raftkv.storage.snapshot.conversion import Conversion
 from raftkv.storage.snapshot.store import write_snapshot
 from tests.sim.bucket import MemoryBucket
+from tests.unit.backup.reading.clusters import add_cluster
 from tests.unit.backup_samples import TERM, TIME_MS, Source, upload_at
 from tests.unit.snapshot_samples import CLUSTER, publish
 
@@ -365,16 +366,6 @@ def test_a_reader_learns_of_a_successor_or_a_copy(source: Source, is_copy: bool)
 
     assert [(other in line, "WARNING" in line) for line in reports[CLUSTER]] == [(True, not is_copy)]
     assert [CLUSTER in line for line in reports[other]] == [True] * is_copy
-
-
-def add_cluster(source: Source, cluster: str, index: int, *predecessors: str) -> None:
-    """Stores one snapshot of another cluster, taken `index` seconds after `TIME_MS`."""
-    membership = Membership(
-        cluster, (), (), predecessors=tuple(Predecessor(each, False) for each in predecessors)
-    )
-    source.local._clock = lambda: TIME_MS / 1000 + index
-    manifest = write_snapshot(source.local, source.machine(index), TERM, membership)
-    PublishedSnapshots(source.store, cluster).copy(source.local, manifest.id)
 
 
 @pytest.mark.parametrize(("index", "has_ended_earlier"), [(3, True), (8, False)])

@@ -20,7 +20,7 @@ from raftkv.backup.layout.uploads import Pin
 from raftkv.backup.repair.backups import AnyCopy, StoredBackups, _may_have, scheduled_sizes
 from raftkv.errors import StoreFenced
 from raftkv.storage.snapshot import store as snapshot_store
-from tests.unit.backup.repair.test_repair import spoil
+from tests.unit.backup.repair.damage import spoil
 from tests.unit.backup_samples import CLUSTER, TIME_MS, Source
 
 

@@ -21,15 +21,15 @@ from raftkv.backup.layout.catalogue import Catalogue, with_lost
 from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
-from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.moments import NotRestorable
 from raftkv.backup.reading.recovery import History, Target
 from raftkv.backup.repair.backups import StoredBackups
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.node.drill import new_losses
+from tests.unit.backup.repair.damage import offered, run_jobs, spoil, write_history
 from tests.unit.backup.repair.passes import copy_backups, repair_backups, replica_of
-from tests.unit.backup.tiered.test_value_copies import BadSectors
+from tests.unit.backup.tiered.damage import BadSectors
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, same_state
 from tests.unit.leader import KEEP, MIRROR, OLD, Leader
 
@@ -38,36 +38,6 @@ from tests.unit.leader import KEEP, MIRROR, OLD, Leader
 def short_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)
     monkeypatch.setattr(stored_log, "SECTION_RANGES", 2)
-
-
-def spoil(objects: dict[str, bytes], name: str, how: str) -> None:
-    data = objects.pop(name)
-    if how == "altered":
-        objects[name] = data[:-1] + bytes([data[-1] ^ 1])
-
-
-def offered(store: BackupStore) -> set[int]:
-    history = History(store, CLUSTER)
-    spans = history.spans(list(history.blocks()))
-    return {index for span in spans for index in range(span.begin.index, span.end.index + 1)}
-
-
-async def write_history(leader: Leader) -> dict[int, bytes]:
-    """Returns the hash of each state. The journal keeps none of them, so it can't repair anything."""
-    states = {}
-    for number in range(11):
-        leader.apply(Put(b"%d" % number, bytes(150)))
-        states[leader.machine.applied_index] = leader.machine.state_hash
-        leader.take_snapshot() if number in (2, 5) else leader.back_up()
-        if number % 4 == 2:
-            await run_jobs(leader)
-    leader.compact()
-    return states
-
-
-async def run_jobs(leader: Leader) -> None:
-    for job in reversed(leader.jobs):
-        await leader.run(job)
 
 
 @pytest.mark.slow

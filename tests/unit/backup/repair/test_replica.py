@@ -26,8 +26,8 @@ from raftkv.backup.tiered.objects import PART_BYTES
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects
-from tests.unit.backup.repair.test_repair import offered, run_jobs, write_history
-from tests.unit.backup.tiered.test_value_copies import damage
+from tests.unit.backup.repair.damage import offered, run_jobs, write_history
+from tests.unit.backup.tiered.damage import damage
 from tests.unit.leader import KEEP, MIRROR, NEW, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER
 

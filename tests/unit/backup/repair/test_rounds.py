@@ -35,7 +35,7 @@ from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import ReserveObject
 from raftkv.model import StoreIdentity
-from tests.unit.backup.repair.test_repair import run_jobs
+from tests.unit.backup.repair.damage import run_jobs
 from tests.unit.leader import MIRROR, NEW, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER
 

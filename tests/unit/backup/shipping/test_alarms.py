@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftkv.backup.layout.damage import Extent
 from raftkv.backup.shipping.position import Position
-from tests.unit.backup.shipping.test_backup import TERM, Member
+from tests.unit.backup.shipping.member import TERM, Member
 from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 

@@ -11,8 +11,8 @@ from raftkv.backup.expiry.retention import Window
 from raftkv.backup.shipping import log_additions
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy, ShipperInput
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
-from tests.unit.backup.expiry.test_full_store import LimitedBucket
-from tests.unit.backup.shipping import test_log_shipper, test_snapshot_shipper
+from tests.unit.backup.expiry.limited_bucket import LimitedBucket
+from tests.unit.backup.shipping import log_shipping, snapshot_shipping
 
 
 @pytest.fixture(autouse=True)
@@ -23,7 +23,7 @@ def info_logs(caplog: pytest.LogCaptureFixture) -> None:
 def test_the_status_of_snapshots_follows_an_upload_a_failure_and_a_step_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node = test_snapshot_shipper.Node(tmp_path)
+    node = snapshot_shipping.Node(tmp_path)
     expected = ArchiveStatus("memory://store", "standby", None, 0, None, None, 0, 0, None, 0, 0, "")
     assert node.archiver.status() == expected
 
@@ -47,7 +47,7 @@ def test_the_status_of_snapshots_follows_an_upload_a_failure_and_a_step_down(
     expected = replace(expected, uploads=2, bytes=first.bytes + second.bytes)
     assert caplog.messages[-1] == "snapshots_pruned node=n1 snapshots=1 unfinished=0"
 
-    test_snapshot_shipper.break_store(node, monkeypatch)
+    snapshot_shipping.break_store(node, monkeypatch)
     node.step(1000)
     assert node.archiver.status().state == "failing"
     assert caplog.messages[-1] == "snapshot_publish_failed node=n1 retry_s=1 error=no response"
@@ -57,7 +57,7 @@ def test_the_status_of_snapshots_follows_an_upload_a_failure_and_a_step_down(
 
 
 def test_an_idle_cluster_takes_a_snapshot_so_that_retired_values_can_go(tmp_path: Path) -> None:
-    node = test_snapshot_shipper.Node(tmp_path, policy=ArchivePolicy(interval_s=100, keep=Window(50)))
+    node = snapshot_shipping.Node(tmp_path, policy=ArchivePolicy(interval_s=100, keep=Window(50)))
     published = node.snapshot(5)
     node.step()
 
@@ -78,7 +78,7 @@ def test_an_idle_cluster_takes_a_snapshot_so_that_retired_values_can_go(tmp_path
 def test_the_status_of_the_log_follows_an_upload_a_failure_and_a_step_down(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    node = test_log_shipper.Node()
+    node = log_shipping.Node()
     assert node.archive.status() == LogArchiveStatus("standby", 0, 0, 0)
 
     node.write(3)
@@ -108,7 +108,7 @@ def test_the_status_of_the_log_follows_an_upload_a_failure_and_a_step_down(
 def test_a_slice_of_the_log_is_as_large_as_both_limits_allow(
     monkeypatch: pytest.MonkeyPatch, entries_max: int, entries_that_fit: float, expected: list[int]
 ) -> None:
-    node = test_log_shipper.Node()
+    node = log_shipping.Node()
     node.write(7)
     monkeypatch.setattr(log_additions, "SLICE_ENTRIES_MAX", entries_max)
     monkeypatch.setattr(log_additions, "SLICE_BYTES_MAX", entries_that_fit * len(node.journal[1][0]))
@@ -121,12 +121,12 @@ def test_a_slice_of_the_log_is_as_large_as_both_limits_allow(
     assert list(heads) == list(expected)
     *partial, last = heads.values()
     assert {(head.revision, head.as_of_ms) for head in partial} == {(0, 0)}, "neither is known in a backlog"
-    assert (last.revision, last.as_of_ms) == (16, node.wall_ms - 1000 * test_log_shipper.LEASE_S)
+    assert (last.revision, last.as_of_ms) == (16, node.wall_ms - 1000 * log_shipping.LEASE_S)
 
 
 def test_a_slice_ends_where_the_revision_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_additions, "SLICE_ENTRIES_MAX", 5)
-    node = test_log_shipper.Node()
+    node = log_shipping.Node()
     for count in (3, 4):
         node.write(count)
         node.advance()
@@ -138,8 +138,8 @@ def test_a_slice_ends_where_the_revision_is_known(monkeypatch: pytest.MonkeyPatc
 
 def test_the_shipper_of_the_next_store_takes_over_the_counters_and_open_requests(tmp_path: Path) -> None:
     old, new, results = (
-        test_snapshot_shipper.Node(tmp_path, "old"),
-        test_snapshot_shipper.Node(tmp_path, "new"),
+        snapshot_shipping.Node(tmp_path, "old"),
+        snapshot_shipping.Node(tmp_path, "new"),
         [],
     )
     first = old.snapshot(5)
@@ -160,7 +160,7 @@ def test_the_shipper_of_the_next_store_takes_over_the_counters_and_open_requests
 
 
 def test_a_full_store_fails_the_request_and_lets_expired_values_go(tmp_path: Path) -> None:
-    node, results = test_snapshot_shipper.Node(tmp_path, bucket=LimitedBucket()), []
+    node, results = snapshot_shipping.Node(tmp_path, bucket=LimitedBucket()), []
     node.snapshot(5)
     node.step()
     assert node.archiver.restorable.expired_ms == 0
@@ -170,14 +170,12 @@ def test_a_full_store_fails_the_request_and_lets_expired_values_go(tmp_path: Pat
     node.step()
 
     assert ([error.reason for error in results], node.archiver.status().state) == (["full"], "failing")
-    assert node.archiver.restorable.expired_ms == 1000 * (
-        node.now_s - test_snapshot_shipper.POLICY.keep.seconds
-    )
+    assert node.archiver.restorable.expired_ms == 1000 * (node.now_s - snapshot_shipping.POLICY.keep.seconds)
 
 
 def test_a_deposed_leader_prunes_nothing(tmp_path: Path) -> None:
-    old = test_snapshot_shipper.Node(tmp_path, "old")
-    new = test_snapshot_shipper.Node(tmp_path, "new", bucket=old.bucket)
+    old = snapshot_shipping.Node(tmp_path, "old")
+    new = snapshot_shipping.Node(tmp_path, "new", bucket=old.bucket)
     new.term = 2
     for keys in (5, 9):
         new.snapshot(keys)

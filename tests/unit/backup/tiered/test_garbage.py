@@ -21,7 +21,7 @@ from raftkv.kv.objects import ObjectTable, StoredObject
 from raftkv.kv.operations import Delete
 from raftkv.kv.operations.values import CondemnObjects, RetireObjects, TrimHistory
 from raftkv.model import Item, Reference
-from tests.unit.backup.tiered.test_offload import Node
+from tests.unit.backup.tiered.offloading import Node
 from tests.unit.backup_samples import upload_at
 from tests.unit.leader import OLD
 from tests.unit.snapshot_samples import CLUSTER

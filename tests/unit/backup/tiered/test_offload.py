@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -12,9 +11,9 @@ import pytest
 from raftkv.backup.expiry.restorable import Restorable
 from raftkv.backup.layout.markers import MoveRecord, save_move
 from raftkv.backup.tiered import garbage, objects, offload
-from raftkv.backup.tiered.garbage import GRACE_MS, Collector
+from raftkv.backup.tiered.garbage import GRACE_MS
 from raftkv.backup.tiered.objects import PART_BYTES
-from raftkv.backup.tiered.offload import NO_MARKS, VALUE_BYTES_MIN, Marks, Offloader
+from raftkv.backup.tiered.offload import NO_MARKS, Marks
 from raftkv.backup.tiered.pool import CALL_S
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put
@@ -26,54 +25,11 @@ from raftkv.kv.operations.values import (
     ReserveUniqueObject,
     RetireObjects,
     SetValueMode,
-    TrimHistory,
 )
 from raftkv.model import Reference
-from tests.unit.leader import MIRROR, OLD, Leader
+from tests.unit.backup.tiered.offloading import KEYS, PRESSED, SIZE, URGENT, Node, value_of
+from tests.unit.leader import MIRROR, OLD
 from tests.unit.snapshot_samples import CLUSTER
-
-KEYS = [b"a", b"b", b"c", b"d"]
-SIZE = VALUE_BYTES_MIN
-PRESSED, URGENT = Marks(move=0, stall=1 << 30), Marks(move=0, stall=0)
-
-
-class Node(Leader):
-    """Has a value at each of `KEYS`, which the history still has."""
-
-    def __init__(self, directory: Path, **flags) -> None:
-        super().__init__(directory, **flags)
-        self.memory_is_low = False
-        self.restorable = Restorable(1 << 60)
-        machine = lambda: self.machine  # noqa: E731
-        self.mover = Offloader(
-            self.values, machine, self._propose, marks=PRESSED, memory_is_low=lambda: self.memory_is_low
-        )
-        self.collector = Collector(
-            self.values,
-            machine,
-            self._propose,
-            restorable=lambda: self.restorable,
-            log_time_ms=self.log_time_ms,
-        )
-        for key in KEYS:
-            self.apply(Put(key, value_of(key)))
-
-    def _propose(self, command) -> asyncio.Future:
-        future = asyncio.get_running_loop().create_future()
-        future.set_result(self.apply(command))
-        return future
-
-    def forget_history(self) -> None:
-        self.apply(TrimHistory(self.machine.revision))
-
-    async def move(self) -> list[int | None]:
-        """Takes one step, and returns the object of each key."""
-        await self.mover.step()
-        return [item.reference and item.reference.object for item in self.machine.scan(b"", None, 99)]
-
-
-def value_of(key: bytes) -> bytes:
-    return random.Random(key).randbytes(SIZE)
 
 
 @pytest.fixture(autouse=True)

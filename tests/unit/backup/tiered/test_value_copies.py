@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Iterable
 
 import pytest
 from hypothesis import given
@@ -12,12 +11,13 @@ from hypothesis import strategies as st
 
 from raftkv.backup.tiered.copying import Digests, copy_values, lost_keys, read_pieces, verify_values
 from raftkv.backup.tiered.objects import PART_BYTES, Copies, Objects
-from raftkv.errors import StoreUnavailable, ValueLost
+from raftkv.errors import ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import StoredObject
 from raftkv.model import Reference
 from tests.sim.bucket import MemoryBucket
+from tests.unit.backup.tiered.damage import damage
 from tests.unit.snapshot_samples import CLUSTER
 
 
@@ -26,33 +26,6 @@ def objects_with(sizes: dict[int, int]) -> Objects:
     for number, size in sizes.items():
         objects.write(number, random.Random(number).randbytes(size))
     return objects
-
-
-def damage(objects: Objects, number: int, part: int = 0) -> None:
-    name = objects.part_name(number, part)
-    data = bytearray(objects.bucket.read(name))
-    data[20] ^= 1
-    objects.bucket.write([(name, bytes(data))])
-
-
-class BadSectors(MemoryBucket):
-    """The objects in `unreadable` fail with `reason` until they are written again."""
-
-    def __init__(self, reason: str = "io") -> None:
-        super().__init__()
-        self.reason = reason
-        self.unreadable: set[str] = set()
-        self.objects["store"] = b"{}"
-
-    def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
-        if name in self.unreadable:
-            raise StoreUnavailable("Input/output error", reason=self.reason)
-        return super().read(name, offset, size)
-
-    def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        for name, data in objects:
-            self.unreadable.discard(name)
-            super().write([(name, data)])
 
 
 def test_a_read_falls_back_to_another_copy_and_reports_the_damage() -> None:

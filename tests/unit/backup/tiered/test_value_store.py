@@ -22,7 +22,7 @@ from raftkv.kv.machine import Machine
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Applied, Item, Reference, StoreIdentity
 from raftkv.system.clock import deadline_in
-from tests.unit.backup.tiered.test_offload import SIZE, Node
+from tests.unit.backup.tiered.offloading import SIZE, Node
 from tests.unit.leader import MIRROR, OLD, Leader
 
 

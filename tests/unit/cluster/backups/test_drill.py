@@ -22,7 +22,7 @@ from raftkv.node import startup
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.wal import Wal
 from tests.unit.backup_samples import TERM
-from tests.unit.restore.test_restore import Backup
+from tests.unit.restore.backups import Backup
 
 CONTENT = "n1: every key, value and revision"
 FILE_CHECKS = {

@@ -33,10 +33,9 @@ from tests.campaigns.backup_checks import URL, Past
 from tests.sim.bucket import MemoryBucket
 from tests.support.seeds import seeds
 from tests.unit.backup_samples import TERM, Source, log_time_ms, same_state
-from tests.unit.cluster.backups.test_checks import member
-from tests.unit.cluster.backups.test_lost_values import copy_of_store
+from tests.unit.cluster.backups.stores import copy_of_store, member
 from tests.unit.cluster.commands.running import node, run, run_against
-from tests.unit.cluster.commands.test_snapshot_cli import serving
+from tests.unit.cluster.commands.snapshot_node import serving
 from tests.unit.fake_node import Reply
 from tests.unit.leader import OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP

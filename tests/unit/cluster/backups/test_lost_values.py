@@ -16,16 +16,10 @@ from raftkv.errors import SnapshotDamaged
 from raftkv.kv.operations import Delete
 from raftkv.node import snapshots as node_snapshots
 from raftkv.storage.snapshot.directory import DirectoryStore
+from tests.unit.cluster.backups.stores import copy_of_store
 from tests.unit.cluster.commands.running import run
 from tests.unit.leader import MIRROR, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER, publish
-
-
-def copy_of_store(leader: Leader, directory: Path) -> DirectoryBucket:
-    bucket = DirectoryBucket(directory / "store")
-    bucket.prepare()
-    bucket.write(leader.buckets[OLD].intact.objects.items())
-    return bucket
 
 
 def test_status_stops_offering_what_verify_has_found_to_lack_a_value(tmp_path: Path) -> None:

@@ -11,8 +11,8 @@ import pytest
 
 from cluster.cli import cli
 from cluster.commands import guesses
+from tests.unit.cluster.commands.all_commands import ALL
 from tests.unit.cluster.commands.running import run
-from tests.unit.cluster.commands.test_help import ALL
 
 
 @pytest.mark.parametrize(("guess", "command"), guesses.SYNONYMS.items())

@@ -14,7 +14,7 @@ from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
 from raftkv.kv.operations.history import Adopt
-from tests.unit.backup.reading.test_edges import add_cluster
+from tests.unit.backup.reading.clusters import add_cluster
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 from tests.unit.cluster.commands.running import node, run, run_against
 from tests.unit.fake_node import Reply

@@ -12,13 +12,8 @@ from raftkv.raft.health.verdict import judge, summary_of
 from raftkv.system.phrases import byte_size, counted, phrase, readable
 from tests.documentation.examples import output_matches
 from tests.unit.cluster.commands.running import node, run, run_against
+from tests.unit.cluster.commands.terminal import on_terminal
 from tests.unit.fake_node import Reply, problem
-
-
-def on_terminal(runner, *arguments):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
-        return runner(*arguments)
 
 
 @pytest.mark.parametrize(

@@ -3,52 +3,28 @@
 import pytest
 
 from cluster.kubernetes.plan import (
-    Backup,
     Diagnosis,
     EarlierRun,
     Progress,
     Rejected,
     Remains,
     Request,
-    Situation,
-    Stores,
     Verdict,
-    Volume,
     diagnose,
     earlier_run,
     make_plan,
 )
+from tests.unit.cluster.kubernetes.situations import A5, A8, A9, STORE, copy_of, situation_of
 
-STORE = "file:///backups"
 DEFAULT = Request()
 LATEST = Request(point=("--id=latest",))
 EMPTY = {"state": "empty"}
-
-
-def copy_of(cluster, revision, *predecessors):
-    return {
-        "cluster": cluster,
-        "revision": revision,
-        "predecessors": predecessors,
-        "log_end": (1, revision),
-        "has_writes": True,
-    }
 
 
 def serving(*copy):
     return copy_of(*copy) | {"state": "serving"}
 
 
-def situation_of(volumes, *backups, replicas=5):
-    """The pods are named by their ordinals. There are at least three voters."""
-    pods = tuple(map(str, range(max(3, len(volumes)))))
-    stopped = {"state": "stopped", "voters": pods, "members": pods}
-    found = tuple(Volume(pod=str(pod), **stopped | volume) for pod, volume in enumerate(volumes))
-    stored = tuple(Backup(**{"url": STORE, "time": "noon", "is_local": True} | backup) for backup in backups)
-    return Situation(found[:replicas], found[replicas:], Stores(stored))
-
-
-A5, A8, A9 = (copy_of("A", revision) for revision in (5, 8, 9))
 # The backup has revision 8. A plan is its action, the pods that it starts, and those that it replaces.
 SITUATIONS = {
     "healthy": ([serving("A", 9)] * 3, Diagnosis.HAS_QUORUM, ("repair", "", "")),

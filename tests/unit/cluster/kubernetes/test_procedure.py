@@ -9,7 +9,7 @@ import pytest
 from cluster.kubernetes.plan import RecoveryError, Request, Verdict, Volume
 from cluster.kubernetes.procedure import Procedure
 from cluster.kubernetes.record import ProgressRecord
-from tests.unit.cluster.kubernetes.test_plan import A5, A8, situation_of
+from tests.unit.cluster.kubernetes.situations import A5, A8, situation_of
 
 
 class Release:

@@ -13,22 +13,9 @@ from raftkv.kv.operations import Adopt, BeginTerm, Compact, DeletePrefix, Put, S
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import PrefixQuota
 from tests.support.seeds import sample
+from tests.unit.kv.history.summaries import begin, run
 
 FOLDERS = (b"a/", b"a/x/", b"b/", b"c/")
-
-
-def run(machine: Machine, *commands) -> int:
-    index = machine.applied_index + 1
-    for command in commands:
-        machine.apply(index, 0, command)
-    machine.seal()
-    return machine.revision
-
-
-def begin(machine: Machine, cluster: str = "c", *, isolates: bool = True) -> Machine:
-    run(machine, BeginTerm(20, 1 << 20, 1 << 40, 0, isolates_in=cluster if isolates else ""))
-    run(machine, Adopt(cluster, 1_000))
-    return machine
 
 
 def pages(machine: Machine) -> list:

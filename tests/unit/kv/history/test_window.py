@@ -32,6 +32,7 @@ from raftkv.kv.record import Record, value
 from raftkv.service.reads.past import check_after, check_revision, latest_changes
 from raftkv.storage.snapshot.codec import encode_page
 from tests.support.seeds import sample
+from tests.unit.kv.history.windows import run
 from tests.unit.snapshot_samples import pages_of, reloaded
 
 MIB = 1 << 20
@@ -41,11 +42,6 @@ KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 1_700_000_000_000)
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history_module, "SEGMENT_CHANGES", 4)
-
-
-def run(machine: Machine, *commands: Command, at_ms: int = 0) -> list[object]:
-    """Applies each command in its own entry."""
-    return [machine.apply(machine.applied_index + 1, at_ms, command).result for command in commands]
 
 
 def changes(machine: Machine, after: int) -> list[tuple[int, bytes, bytes | None, bytes | None]]:

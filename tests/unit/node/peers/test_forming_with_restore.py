@@ -23,7 +23,7 @@ from raftkv.node.peers.forming import (
     encode_control,
 )
 from tests.support.seeds import seeds
-from tests.unit.node.peers.test_forming import Process, Simulation, members
+from tests.unit.node.peers.forming import Process, Simulation, members
 
 STORE, OFF = HasBackup("store"), "off"
 

@@ -15,7 +15,7 @@ from raftkv.node.peers.identity import Stored, begin_join, generate_id, load_or_
 from raftkv.node.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, changed
 from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
-from tests.unit.node.peers.test_known_members import FOUNDING, MEMBERS, N4, OWN, hello_of, known
+from tests.unit.node.peers.members import FOUNDING, MEMBERS, N4, OWN, hello_of, known
 
 JOINER = Identity("n4", "4" * 32, "")
 ADDED = changed(FOUNDING, Add(N4), term=1, index=2)

@@ -11,21 +11,7 @@ from raftkv.node.peers.admission import Hello, Rejection, check_admission
 from raftkv.node.peers.handshake import Rejected
 from raftkv.node.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, Introduce, Move, Raise, Redirect, Remove, Reserve, changed
-from raftkv.raft.protocol import PROTOCOL
-
-MEMBERS = tuple(Member(f"n{i}", f"10.0.0.{i}:8401", f"http://10.0.0.{i}:8400") for i in (1, 2, 3))
-FOUNDING = Membership("c" * 32, MEMBERS, tuple((f"n{i}", str(i) * 32) for i in (1, 2, 3)))
-
-
-def hello(name: str, instance: str, cluster: str = "") -> Hello:
-    return Hello(PROTOCOL, "0", cluster, name, instance, "n1")
-
-
-def known() -> KnownMembers:
-    members = KnownMembers(MEMBERS, None, joining=False)
-    members.learn(FOUNDING)
-    members.effective = FOUNDING
-    return members
+from tests.unit.node.peers.members import FOUNDING, MEMBERS, N4, OWN, hello, hello_of, known
 
 
 def test_learner_is_bound_to_the_disk_that_it_presents() -> None:
@@ -195,15 +181,6 @@ def test_an_announced_move_is_not_undone_when_the_same_process_reconnects() -> N
     members.learn(members.effective)
     members.inbound_connected(greeting)
     assert members.reconcile("n2") is None
-
-
-OWN = Identity("n1", "1" * 32, FOUNDING.cluster)
-N4 = Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")
-
-
-def hello_of(member: Member, **fields) -> Hello:
-    usual = hello(member.name, member.name[1] * 32, FOUNDING.cluster)
-    return msgspec.structs.replace(usual, **{"me": member, "process": "first", **fields})
 
 
 def connect(members: KnownMembers, *hellos: Hello) -> None:

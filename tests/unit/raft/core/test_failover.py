@@ -8,27 +8,13 @@ import pytest
 
 from raftkv.errors import NoLeader
 from raftkv.raft.core.election_timer import Timing
-from tests.unit.raft.bench import Node, Trio, applied
-from tests.unit.raft.requests.test_forwarding import Cluster
+from tests.unit.raft.bench import Trio, applied
+from tests.unit.raft.core.failover import kill, leaders, others
+from tests.unit.raft.requests.forwarding import Cluster
 
 
 class Five(Trio):
     names = ("n1", "n2", "n3", "n4", "n5")
-
-
-def kill(trio: Trio, dead: Node, *observers: Node) -> None:
-    trio.cut = {dead.name}
-    for node in observers:
-        node.engine.peer_disconnected(dead.name)
-        node.engine.peer_gone(dead.name)
-
-
-def others(trio: Trio, node: Node) -> list[Node]:
-    return [other for other in trio.nodes.values() if other is not node]
-
-
-def leaders(nodes: list[Node]) -> list[Node]:
-    return [node for node in nodes if node.engine.core.leading]
 
 
 @pytest.mark.parametrize("kind", [Trio, Five])

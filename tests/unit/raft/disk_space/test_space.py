@@ -9,8 +9,8 @@ from raftkv.raft.disk_space.space import DiskSpace
 from raftkv.raft.disk_space.stages import SAVING_BYTES
 from raftkv.raft.status import DiskHeadroom
 from raftkv.storage.journal.reserve import JOURNAL_FILES, LAST_FILES, RESERVE_FILE_BYTES, Reserve
-from tests.unit.raft.snapshots.test_compaction import Solo
-from tests.unit.storage.journal.test_reserve import volume
+from tests.unit.raft.snapshots.solo import Solo
+from tests.unit.storage.journal.volumes import volume
 
 
 class OnVolume(Solo):

@@ -12,7 +12,7 @@ from raftkv.raft.health.monitor import ASSESS_S
 from raftkv.raft.health.records import Alarm
 from raftkv.raft.messages import HealthReport, SnapshotOffer
 from tests.unit.raft.health.bench import NO_ROOM, Cluster, afflict
-from tests.unit.raft.snapshots.test_compaction import Solo
+from tests.unit.raft.snapshots.solo import Solo
 
 
 @pytest.mark.parametrize(

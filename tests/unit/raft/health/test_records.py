@@ -15,20 +15,14 @@ from raftkv.raft.health.records import MemberRecord, quorum_of, voter_with_least
 from raftkv.raft.journal_syncs import SYNC_S_MAX
 from raftkv.raft.membership import Remove, check_quorum, check_successor
 from tests.unit.raft.bench import Node
-from tests.unit.raft.core.test_failover import kill
+from tests.unit.raft.core.failover import kill
 from tests.unit.raft.health.bench import Cluster, afflict
+from tests.unit.raft.health.sample_records import BEHIND, STALLED, records
 
 DOWN = {"responds": False}
-STALLED = {"stalled": "the disk is full"}
-BEHIND = {"behind_s": 20.0}
 STOPPING = {"unfit": ("stopping",)}
 FULL = {"lacks_disk": True}
 LEARNER = {"is_voter": False}
-
-
-def records(count: int = 3, **fields: dict[str, Any]) -> list[MemberRecord]:
-    names = [f"n{number}" for number in range(1, count + 1)]
-    return [MemberRecord(name, **fields.get(name, {})) for name in names]
 
 
 def without(members: list[MemberRecord], name: str) -> list[MemberRecord]:

@@ -10,7 +10,7 @@ import pytest
 from raftkv.raft.health.records import Alarm, MemberRecord
 from raftkv.raft.health.verdict import ClusterHealth, find_problems, judge
 from tests.unit.raft.health.bench import Cluster
-from tests.unit.raft.health.test_records import BEHIND, STALLED, records
+from tests.unit.raft.health.sample_records import BEHIND, STALLED, records
 
 UNKNOWN = {"unreached": None}
 GONE = {"responds": False} | UNKNOWN

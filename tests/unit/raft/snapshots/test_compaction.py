@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import errno
 from unittest import mock
 
 import msgspec
 import pytest
 
 from raftkv.errors import Fatal
-from raftkv.kv.command import encode
 from raftkv.kv.image import Layout
 from raftkv.kv.operations import Delete, Put
 from raftkv.raft.ports import Hooks
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.snapshots import compaction
 from raftkv.raft.snapshots.compaction import ENTRY_OVERHEAD_BYTES, RETRY_S
 from raftkv.raft.snapshots.retention import (
     DROP_INTERVAL_S,
-    CompactionLimits,
     LocalSnapshots,
     LogPoint,
     LogSize,
@@ -26,49 +22,7 @@ from raftkv.raft.snapshots.retention import (
 from raftkv.storage.snapshot.replay_cost import BUSY_LOADS_MAX, IdleDetector
 from raftkv.storage.snapshot.store import HistoryDisagrees, SnapshotWriter
 from tests.support.hooks import set_hooks
-from tests.unit.raft.bench import Trio
-
-
-class Solo(Trio):
-    """A cluster of one, whose log begins with its membership, a no-op and two first commands."""
-
-    names = ("n1",)
-
-    def __init__(self, level: int = PROTOCOL, **limits: int) -> None:
-        super().__init__(CompactionLimits(**limits), level=level)
-        self.node = self.elect()
-        self.engine = self.node.engine
-        self.snapshots, self.core, self.wal = self.engine.compaction, self.engine.core, self.engine.wal
-        self.clock.now = 2000.0
-
-    def run(self, *commands) -> None:
-        for command in commands:
-            self.engine.propose([encode(command)], lambda _: None)
-            self.settle()
-
-    def write(self, count: int = 1, size: int = 1) -> None:
-        self.run(*[Put(b"a", bytes(size))] * count)
-
-    def tick(self, after_s: float = 0) -> None:
-        self.clock.now += after_s
-        self.engine.tick()
-        self.settle()
-        assert not self.node.fatals
-
-    def request(self) -> list:
-        outcome = []
-        self.snapshots.request(outcome.append)
-        self.settle()
-        return outcome
-
-    def report_room(self, headroom_bytes: int | None, gain_bytes_min: int = 0) -> None:
-        if headroom_bytes is None:
-            self.snapshots.stop_saving_space()
-        else:
-            self.snapshots.save_space(headroom_bytes, gain_bytes_min=gain_bytes_min)
-
-    def break_next_snapshot(self) -> None:
-        self.node.disk.fail_at = {self.node.disk.operations + 1: errno.ENOSPC}
+from tests.unit.raft.snapshots.solo import Solo
 
 
 def test_no_entry_is_dropped_before_the_snapshot_is_durable() -> None:

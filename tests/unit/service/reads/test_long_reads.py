@@ -14,8 +14,8 @@ from raftkv.kv.operations import Compact, KeepHistory, Put
 from raftkv.kv.operations.values import HoldObjects
 from raftkv.service.reads import past
 from raftkv.service.reads.exports import Exports
-from tests.unit.service.test_watches import write
-from tests.unit.test_budget import BUSY
+from tests.unit.holders import BUSY
+from tests.unit.service.watches import write
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from raftkv.service.writes.idempotency import keyed, keys_of
 from raftkv.service.writes.offloaded import Throttle
 from raftkv.system.clock import deadline_in
 from tests.support.waiting import until
-from tests.unit.service.test_service import PUT, make_service
+from tests.unit.service.services import PUT, make_service
 
 
 def forward(service: KVService, owner: str = "", authorize: Any = None) -> list[Exception]:

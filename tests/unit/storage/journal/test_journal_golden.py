@@ -11,15 +11,14 @@ from __future__ import annotations
 import dataclasses
 import json
 import random
-from pathlib import Path
 
 from raftkv.storage.encryption import DiskKeys
 from raftkv.storage.journal.inspect import inspect
 from raftkv.storage.journal.recovery import recover
 from raftkv.storage.journal.wal import Wal
 from tests.sim.disk import MemoryDisk
+from tests.unit.storage.journal.golden_files import GOLDEN
 
-GOLDEN = Path(__file__).parents[3] / "golden" / "journal"
 GOLDEN_2 = GOLDEN.with_name("journal_2")
 GOLDEN_ENCRYPTED = GOLDEN.with_name("journal_encrypted")
 KEYS = DiskKeys((bytes(range(32)),), encrypts=True)

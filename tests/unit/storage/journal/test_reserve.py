@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import errno
-import random
 
 import pytest
 
 from raftkv.storage.journal.reserve import JOURNAL_FILES, LAST_FILES, DiskWithReserve, Reserve, rescue_bytes
 from raftkv.storage.journal.reserve import RESERVE_FILE_BYTES as FILE
 from tests.sim.disk import MemoryDisk
-
-
-def volume(files: int = 100, **options) -> MemoryDisk:
-    return MemoryDisk(random.Random(1), capacity_bytes=files * FILE, **options)
+from tests.unit.storage.journal.volumes import volume
 
 
 def reserve_on(disk: MemoryDisk, snapshot_files: int = 4) -> Reserve:

@@ -23,7 +23,7 @@ from raftkv.storage.snapshot.loader import load_machine, verify
 from raftkv.storage.snapshot.store import manifest_like, write_snapshot
 from tests.releases.random_log import Commands
 from tests.support.seeds import sample
-from tests.unit.kv.history.test_window import run
+from tests.unit.kv.history.windows import run
 from tests.unit.raft.bench import Trio
 from tests.unit.snapshot_samples import MEMBERSHIP, dump, pages_of, publish, reloaded
 

@@ -26,7 +26,7 @@ from raftkv.storage.snapshot.conversion import Conversion, omitted_from
 from raftkv.storage.snapshot.directory import DirectoryStore
 from raftkv.storage.snapshot.store import SnapshotWriter, write_snapshot
 from tests.sim.disk import MemoryDisk
-from tests.unit.kv.history.test_window import run
+from tests.unit.kv.history.windows import run
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, pages_of, publish, random_machine
 
 STATE = MachineState(index=11, revision=12, log_time_ms=13, sequence=14, hash=b"h" * 16)

@@ -1,0 +1,29 @@
+"""Checks a page with axe."""
+
+from __future__ import annotations
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Page
+
+PHONE, SCREEN = {"width": 360, "height": 640}, {"width": 1280, "height": 800}
+
+
+def check_accessibility(page: Page) -> None:
+    """Leaves the page dark and narrow."""
+    assert find_violations(page) == []
+    page.emulate_media(color_scheme="dark")
+    assert find_violations(page, "color-contrast") == []
+    page.set_viewport_size(PHONE)  # type: ignore[arg-type]
+    assert find_violations(page, "target-size", "scrollable-region-focusable") == []
+    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+    overflow = (
+        "[...document.querySelectorAll('main, .table')].map((box) => box.scrollWidth - box.clientWidth)"
+    )
+    assert set(page.evaluate(overflow)) == {0}
+
+
+def find_violations(page: Page, *rules: str) -> list[str]:
+    """Returns axe's violations of the given rules, or of all rules."""
+    options = {"runOnly": {"type": "rule", "values": rules}} if rules else {}
+    violations = Axe().run(page, options=options).response["violations"]
+    return [f"{violation['id']}: {node['html']}" for violation in violations for node in violation["nodes"]]

@@ -1,0 +1,26 @@
+"""A scripted node that serves snapshots."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+from raftkv.storage.snapshot.codec import Manifest
+from tests.unit.fake_node import Reply, Request, Word, problem
+
+
+def serving(local: Path, snapshot: Manifest) -> Callable[[Request], Word]:
+    """Returns a handler that responds like a node that has the snapshot."""
+
+    def respond(request: Request) -> Word:
+        match request.target.removeprefix("/v1/snapshots").split("/")[1:]:
+            case []:
+                return Reply(200, json.dumps({"snapshots": [{"id": snapshot.id}]}).encode())
+            case [snapshot.id, "manifest"]:
+                return Reply(200, (local / f"{snapshot.id}.manifest").read_bytes())
+            case [snapshot.id, "chunks", number]:
+                return Reply(200, (local / snapshot.chunks[int(number)].name).read_bytes())
+        return problem(404, "snapshot_missing")
+
+    return respond
