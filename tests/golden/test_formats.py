@@ -15,7 +15,7 @@ from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.layout.ranges import Clock, Head, Range, decode_range, encode_range
 from raftkv.kv.command import encode_entry
 from raftkv.model import Member, Membership
-from raftkv.peers import identity
+from raftkv.node.peers import identity
 from raftkv.raft.membership import decode_membership, encode_membership
 from tests.sim.bucket import MemoryBucket
 

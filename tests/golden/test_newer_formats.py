@@ -13,15 +13,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from raftkv.journal.frame import encode_frame
-from raftkv.journal.recovery import recover
-from raftkv.journal.segment_header import SegmentHeader, encode_header, segment_name
-from raftkv.journal.wal import Wal
-from raftkv.peers import admission, identity
-from raftkv.peers.admission import admit
-from raftkv.peers.handshake import HandshakeFailed
-from raftkv.snapshot.codec import decode_manifest
-from raftkv.snapshot.directory import DirectoryStore
 
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket
@@ -31,7 +22,16 @@ from raftkv.backup.layout.store import BackupStore, StoreRecord
 from raftkv.errors import RaftkvError, ReleaseTooOld
 from raftkv.kv.command import decode_entry
 from raftkv.node import startup
+from raftkv.node.peers import admission, identity
+from raftkv.node.peers.admission import admit
+from raftkv.node.peers.handshake import HandshakeFailed
 from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
+from raftkv.storage.journal.frame import encode_frame
+from raftkv.storage.journal.recovery import recover
+from raftkv.storage.journal.segment_header import SegmentHeader, encode_header, segment_name
+from raftkv.storage.journal.wal import Wal
+from raftkv.storage.snapshot.codec import decode_manifest
+from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import MemoryDisk
 from tests.unit.node.peers.handshakes import MEMBERSHIP, acceptor, admission_state
