@@ -38,7 +38,6 @@ from raftkv.storage.encryption import DiskKeys
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.opening import read_all
 from raftkv.storage.snapshot.store import manifest_like
-from raftkv.system.phrases import Phrase, phrase
 
 READY_SECONDS_MAX = 120.0
 CLIENT_SECONDS_MAX = 60.0
@@ -193,8 +192,7 @@ def _first_difference(machine: Machine, client: SyncClient) -> str | None:
                 return f"{'more' if expected_item is None else 'fewer'} keys"
             same_metadata = _without_value(expected_item) == _without_value(actual_item)
             if not same_metadata or not same_content(expected_item, actual_item):
-                literal = repr(expected_item.key)
-                return phrase("differs under ", Phrase(literal, literal.removeprefix("b")))
+                return f"differs under {repr(expected_item.key).removeprefix('b')}"
     return None
 
 

@@ -1,16 +1,11 @@
-"""Prints reports, warnings and instructions.
-
-`report` prints a `Phrase` in the wording that suits its reader: a person at a terminal, or a script.
-"""
+"""Prints warnings and instructions."""
 
 from __future__ import annotations
 
-import sys
-
 import click
 
-from raftkv.system.phrases import Phrase, byte_size, counted
-from raftkv.system.phrases import readable as readable
+from raftkv.system.phrases import counted
+from raftkv.system.units import readable_size
 
 WARNING_PREFIX = "raftkv: warning: "  # for a warning that `warn` can't print, as above a progress bar
 _QUOTA_UNITS = {"keys": "key", "leases": "lease", "watches": "watch"}
@@ -27,10 +22,6 @@ findings_only_option = click.option(
 )
 
 
-def report(text: str, *, err: bool = False) -> None:
-    click.echo(worded(text, err=err), err=err)
-
-
 def warn(text: str) -> None:
     click.echo(f"{WARNING_PREFIX}{text}", err=True)
 
@@ -41,10 +32,5 @@ def instruct(text: str, *, err: bool = False) -> None:
         click.echo(text, err=err)
 
 
-def worded(text: str, *, err: bool = False) -> str:
-    """Returns the wording for stdout, or for stderr."""
-    return readable(text) if (sys.stderr if err else sys.stdout).isatty() else str(text)
-
-
-def quota_amount(count: int, resource: str) -> Phrase:
-    return byte_size(count) if resource == "bytes" else counted(count, _QUOTA_UNITS[resource], resource)
+def quota_amount(count: int, resource: str) -> str:
+    return readable_size(count) if resource == "bytes" else counted(count, _QUOTA_UNITS[resource], resource)

@@ -12,7 +12,7 @@ from pathlib import Path
 from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
 from raftkv.service.resources import memory_limit
 from raftkv.storage.journal.disk import sync_data
-from raftkv.system.phrases import byte_size, phrase
+from raftkv.system.units import readable_size
 
 SYNCS = 200  # The p99 is then the second slowest, so a single outlier causes no warning.
 SYNC_BYTES = 4096
@@ -41,11 +41,9 @@ def sync_check(directory: Path) -> Check:
     except OSError as error:
         return Check("disk", "fail", f"{directory}: {error.strerror}: a node can't write its journal there")
     p50, p99 = times_ms[len(times_ms) // 2], times_ms[int(len(times_ms) * 0.99)]
-    detail = phrase("fdatasync of ", byte_size(SYNC_BYTES), f": p50 {p50:.2f} ms, p99 {p99:.2f} ms")
+    detail = f"fdatasync of {readable_size(SYNC_BYTES)}: p50 {p50:.2f} ms, p99 {p99:.2f} ms"
     if p99 > SYNC_S_P99_MAX * 1000:
-        return Check(
-            "disk", "warn", phrase(detail, ": every write waits for it; use a faster or less busy disk")
-        )
+        return Check("disk", "warn", f"{detail}: every write waits for it; use a faster or less busy disk")
     return Check("disk", "ok", detail)
 
 

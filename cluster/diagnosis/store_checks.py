@@ -19,7 +19,7 @@ from cluster.diagnosis.check import Check
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable, without_credentials
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 
 PROBE_OBJECTS = 4
 PROBE_BYTES = 4 << 20  # The size of each object.
@@ -179,6 +179,4 @@ def _content(bucket: Bucket) -> Check:
     if not snapshots:
         return Check(check_name, "ok", "no snapshot yet")
     age_s = time.time() - max(snapshot.time_ms for snapshot in snapshots) / 1000
-    return Check(
-        check_name, "ok", phrase(counted(len(snapshots), "snapshot"), f", the newest {age_s:.0f} s old")
-    )
+    return Check(check_name, "ok", f"{counted(len(snapshots), 'snapshot')}, the newest {age_s:.0f} s old")

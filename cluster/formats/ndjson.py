@@ -33,7 +33,7 @@ from cluster.formats.records import (
     decode_base64,
 )
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 
 END_PREFIX = b'{"_end"'
 # Marks a line whose value was too large to be exported. It cannot occur inside a JSON string, where quotes
@@ -127,7 +127,7 @@ class Parser:
         """Call it at the end of the file, for the warnings that concern all of it."""
         if self._keys_with_consul_flags:
             keys = counted(self._keys_with_consul_flags, "key has", "keys have")
-            self._warn(phrase("Consul's flags are not imported; ", keys, " some"))
+            self._warn(f"Consul's flags are not imported; {keys} some")
         if self._requires_end_line:
             problem = "the export is truncated or filtered: it was made with --with-end, but has no end line"
             doubt = Truncated if self._has_early_end_line else MissingEnd
@@ -165,7 +165,7 @@ class Parser:
         advice = f"if the export was edited on purpose, replace {location} with {_UNCHECKED_END}"
         if count > self._count:
             lines = counted(count - self._count, "line")
-            raise Damaged(phrase("the file lacks ", lines, f" that its end line counts; {advice}"))
+            raise Damaged(f"the file lacks {lines} that its end line counts; {advice}")
         if end.get("sha256", checksum) != checksum:
             raise Damaged(
                 f"the checksum differs from the one in {location}, so the file is damaged; {advice}"

@@ -22,7 +22,7 @@ from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, EtcdFailed, Page, 
 from raftkv.client import Client, ClientError, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Headroom, Size
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 
 RENEWALS_PER_TTL: Final = 4
 LEASE_POLL_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
@@ -91,7 +91,7 @@ class Copy:
         if once:
             return synced
         keys = counted(synced.keys, "key is", "keys are")
-        self._report(phrase(keys, f" copied, as of etcd's revision {synced.revision}"))
+        self._report(f"{keys} copied, as of etcd's revision {synced.revision}")
         await self.follow(synced.revision)
         return await self.sync()
 

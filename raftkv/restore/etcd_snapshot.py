@@ -17,7 +17,7 @@ from raftkv.raft.protocol import PROTOCOL
 from raftkv.restore.locations import local_path
 from raftkv.restore.survivors import count_survivors
 from raftkv.system.etcd_directory import etcd_database
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 
 
 def snapshot_path(source: str) -> Path | None:
@@ -55,15 +55,15 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
         )
     machine = loaded.machine
     if machine.tokens.enabled:
-        report(phrase("authentication is enabled, with ", counted(len(machine.tokens.users), "user")))
+        report(f"authentication is enabled, with {counted(len(machine.tokens.users), 'user')}")
     elif loaded.had_auth:
         report(
             "WARNING: the saved cluster ran with --auth tokens. Without that flag, the new one is open to all"
         )
     _warn_of_unwritable_items(machine, report)
     keys, leases = count_survivors(machine, report)
-    content = phrase(counted(keys, "key"), ", ", counted(leases, "lease"))
-    report(phrase(f"etcd snapshot: revision {machine.revision}, ", content))
+    content = f"{counted(keys, 'key')}, {counted(leases, 'lease')}"
+    report(f"etcd snapshot: revision {machine.revision}, {content}")
     # A restored cluster skips ahead to a higher revision. If an early raftkv release may have restored this
     # data before, the new revisions need 16 digits. The source's protocol level tells whether that is
     # possible. A snapshot that etcd wrote has none, so it gets the current level, which allows shorter

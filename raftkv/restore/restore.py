@@ -58,7 +58,7 @@ from raftkv.restore.survivors import count_survivors
 from raftkv.restore.values import Destination, copy_to_cluster, has_values
 from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.storage.snapshot.codec import time_of
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 
 
 def needs_auth_flag(machine: Machine) -> bool:
@@ -325,13 +325,9 @@ def _read(
     machine = recovered.machine
     if recovered.entries:
         bar.report(
-            phrase(
-                "log: ",
-                counted(recovered.entries, "entry", "entries"),
-                " of ",
-                counted(recovered.ranges, "range"),
-                f" after it, the last one from {text_of(recovered.time_ms)}",
-            )
+            f"log: {counted(recovered.entries, 'entry', 'entries')} of "
+            f"{counted(recovered.ranges, 'range')} after it, the last one from "
+            f"{text_of(recovered.time_ms)}"
         )
     elif recovered.snapshot is not None:
         bar.report(
@@ -339,11 +335,8 @@ def _read(
         )
     keys = machine.keys if keeps_locks else count_survivors(machine, bar.report).keys
     bar.report(
-        phrase(
-            f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
-            f"revision {machine.revision}, ",
-            counted(keys, "key"),
-            f", state hash {machine.state_hash.hex() or 'unknown'}",
-        )
+        f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
+        f"revision {machine.revision}, {counted(keys, 'key')}, state hash "
+        f"{machine.state_hash.hex() or 'unknown'}"
     )
     return recovered

@@ -29,7 +29,7 @@ from raftkv.restore.progress import ProgressBar
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.loader import read_section
 from raftkv.storage.snapshot.store import Reader
-from raftkv.system.phrases import byte_size, phrase
+from raftkv.system.units import readable_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +137,7 @@ def copy_to_cluster(
         )
     started_at = time.monotonic()
     sizes = live_objects(machine)
-    bar.report(
-        phrase("values: copying ", byte_size(sum(sizes.values())), f" to {target.url}, for cluster {cluster}")
-    )
+    bar.report(f"values: copying {readable_size(sum(sizes.values()))} to {target.url}, for cluster {cluster}")
     try:
         lost = copy_values(machine, old, new, bar.show)
         if check is not None:

@@ -405,8 +405,8 @@ def test_data_that_import_cannot_restore_is_reported(nodes: LocalCluster, client
     export = raftkv(nodes, "kv", "export", "--prefix", "told/", "--with-end").stdout.splitlines(keepends=True)
     result = raftkv(nodes, "kv", "import", "-", stdin=b"".join(export[1:]))
     assert (result.returncode, result.stdout.partition(b" ")[0]) == (1, b"1")
-    assert b"1 keys had a lease" in result.stderr
-    assert b"the file lacks 1 lines" in result.stderr
+    assert b"1 key had a lease" in result.stderr
+    assert b"the file lacks 1 line " in result.stderr
 
 
 def test_paused_leader_delays_a_write_without_failing_it(nodes: LocalCluster) -> None:

@@ -144,7 +144,7 @@ def disagreeing(operator: Operator, name: str, expected: Verdict) -> list[str]:
         return invoke(*command, "--endpoints", operator.cluster.api_url(name))
 
     def is_expected(state: str, text: str) -> bool:
-        tolerance = "1 more may fail" if expected.failures_tolerated else "none may fail"
+        tolerance = "tolerates 1 failure" if expected.failures_tolerated else "the next failure stops it"
         return state == expected.state and expected.words in text and (state == "down" or tolerance in text)
 
     def says(pattern: str, text: str) -> bool:

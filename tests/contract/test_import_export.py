@@ -80,7 +80,7 @@ def test_an_export_of_a_released_version_imports(kv, client, path):
     ("damage", "code", "message"),
     [
         (lambda data: data.replace(b"abcd", b"abce"), 1, "checksum differs"),
-        (lambda data: data.partition(b"\n")[2], 1, "lacks 1 lines"),
+        (lambda data: data.partition(b"\n")[2], 1, "lacks 1 line "),
         (lambda data: data[:-30], 2, "truncated"),
     ],
 )

@@ -277,7 +277,7 @@ def test_the_advice_for_a_node_leads_to_the_data_of_etcd(etcd_directory, tmp_pat
     values = {"NEW_DIRECTORY": str(new), "FILE": str(config), "ID": "a" * 32}
     _, *words = refusal.output.split("`")[1].split()
     restored = CliRunner().invoke(cli, [values.get(word, word) for word in words])
-    assert " 1 keys" in restored.output
+    assert " 1 key," in restored.output
     assert load_or_create(new, "n1").identity.cluster
 
 
@@ -294,7 +294,7 @@ def test_a_node_that_already_shares_a_directory_with_etcd_still_starts(etcd_dire
 
 
 def test_the_data_directory_of_etcd_restores(etcd_directory, tmp_path):
-    assert " 1 keys" in restore(etcd_directory, tmp_path)
+    assert " 1 key," in restore(etcd_directory, tmp_path)
 
 
 def test_restore_does_not_count_what_it_revokes(tmp_path):
@@ -303,7 +303,7 @@ def test_restore_does_not_count_what_it_revokes(tmp_path):
     commands += [LeasedPut(key, b"", lease=lease) for key, lease in leased]
     (tmp_path / "db").write_bytes(saved(machine_of(commands)))
     output = restore(tmp_path / "db", tmp_path)
-    assert ", 2 keys, 1 leases" in output
+    assert ", 2 keys, 1 lease" in output
     assert "a lock (1), and the keys attached to them (2)" in output
     assert "WARNING" not in output
 

@@ -368,7 +368,7 @@ def test_doctor_diagnoses_each_problem_and_passes_a_healthy_store(
     before = ceph.object_names(location)
     code, lines = doctor(location)
     assert (code, len(lines)) == (0, 6), lines
-    assert "1 snapshots" in lines[-1]
+    assert "1 snapshot," in lines[-1]
     assert ceph.object_names(location) == before
     reader = ceph.user("reader", "allow r pool=raftkv")
     for where, step, word in (

@@ -17,11 +17,11 @@ from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_done, print_json, print_table, size
-from cluster.commands.wording import WARNING_PREFIX, quota_amount, report
+from cluster.commands.wording import WARNING_PREFIX, quota_amount
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.encoding import fields_of_key, key_text
 from raftkv.config import kinds
-from raftkv.system.phrases import inflected, phrase
+from raftkv.system.phrases import inflected
 
 _SIZE = kinds.size(0, 1 << 56)
 _PREFIX = click.argument("prefix", required=False)
@@ -120,7 +120,7 @@ def set_(
     with suppress(ClientError):  # The quota is set, so the command has succeeded.
         after = _quota_of(owner, client)
     for warning in _quota_warnings(limits, before, after):
-        report(phrase(WARNING_PREFIX, warning), err=True)
+        click.echo(f"{WARNING_PREFIX}{warning}", err=True)
 
 
 def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]:
@@ -139,12 +139,10 @@ def _quota_warnings(
                 "whole quota. To change a single limit, pass --keep-others"
             )
         if limit is not None and after.get(what, 0) > limit:
-            yield phrase(
-                quota_amount(after[what], what),
-                inflected(after[what], " is", " are"),
-                " in use already, which is above the new limit of ",
-                quota_amount(limit, what),
-                ". Nothing is removed, but no more can be added",
+            yield (
+                f"{quota_amount(after[what], what)}{inflected(after[what], ' is', ' are')} in use already, "
+                f"which is above the new limit of {quota_amount(limit, what)}. Nothing is removed, but no "
+                "more can be added"
             )
 
 

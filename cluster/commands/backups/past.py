@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 import click
 
 from cluster.backups.comparison import Difference, differences, items_of
-from cluster.commands import wording
 from cluster.commands.arguments import Number
 from cluster.commands.backups.cluster_store import StoreOptions, cluster_store_option, locate_store
 from cluster.commands.backups.store_options import (
@@ -52,7 +51,7 @@ from raftkv.restore.values import with_value
 
 
 def _bar() -> ProgressBar:
-    return ProgressBar(lambda text: wording.report(escaped(text), err=True))
+    return ProgressBar(lambda text: click.echo(escaped(text), err=True))
 
 
 def _report_backup_age(history: History, target: Target, report: Reporter) -> None:

@@ -13,12 +13,12 @@ import click
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.group import Group
-from cluster.commands.wording import report
 from cluster.diagnosis import bundle as contents
 from cluster.private_files import write_private
 from raftkv.client import Client
-from raftkv.system.phrases import byte_size, counted, phrase
+from raftkv.system.phrases import counted
 from raftkv.system.text_files import NotText
+from raftkv.system.units import readable_size
 
 
 @click.group(
@@ -90,7 +90,7 @@ def bundle(
             write_private(path, data)
         except OSError as error:
             raise click.ClickException(f"{path}: {error.strerror}") from None
-        report(phrase(f"{path}: ", counted(len(files), "file"), ", ", byte_size(len(data))))
+        click.echo(f"{path}: {counted(len(files), 'file')}, {readable_size(len(data))}")
     if not any(name.endswith("/status.json") for name in files):
         click.echo("raftkv: no node responded; see the bundle for the errors", err=True)
         sys.exit(EXIT_UNAVAILABLE)

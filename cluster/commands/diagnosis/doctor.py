@@ -21,7 +21,7 @@ from cluster.commands.backups.store_options import backup_key_option, backup_key
 from cluster.commands.connection import client_settings, endpoints_option, security_options
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json
-from cluster.commands.wording import quota_amount, report
+from cluster.commands.wording import quota_amount
 from cluster.diagnosis.check import Check
 from cluster.diagnosis.cluster_checks import NO_BACKUPS, node_checks
 from cluster.diagnosis.machine_checks import machine_checks
@@ -31,7 +31,7 @@ from raftkv.backup.buckets.urls import open_bucket
 from raftkv.client import Client, ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.restore.locations import store_url
-from raftkv.system.phrases import byte_size, phrase
+from raftkv.system.units import readable_size
 
 NODE_SECONDS = 5.0  # the timeout for each node
 SAMPLE_SECONDS = 2.0  # the sampling interval for current latencies
@@ -99,7 +99,7 @@ def _print_check(check: Check) -> None:
     note = "there are no continuous backups: start the nodes with --snapshots URL"
     is_note = check == NO_BACKUPS and sys.stdout.isatty()
     state, detail = ("note", note) if is_note else (check.state, check.detail)
-    report(phrase(f"{state:<5} {check.name:<18} ", detail))
+    click.echo(f"{state:<5} {check.name:<18} {detail}")
     if check == NO_BACKUPS and not is_note:
         click.echo(f"raftkv: note: {note}", err=True)
 
@@ -140,12 +140,10 @@ async def _check_quotas(urls: list[str]) -> list[Check]:
 
 
 def _full_quota(owner: str, resource: str, used: int, limit: int) -> Check:
-    detail = phrase(
-        f"{escaped(owner)} uses ",
-        byte_size(used, unit="") if resource == "bytes" else str(used),
-        " of its ",
-        quota_amount(limit, resource),
-        ": delete some, or raise the limit with `raftkv quota set --keep-others`",
+    detail = (
+        f"{escaped(owner)} uses {readable_size(used) if resource == 'bytes' else str(used)} of its "
+        f"{quota_amount(limit, resource)}: delete some, or raise the limit with `raftkv quota set "
+        "--keep-others`"
     )
     return Check("quotas", "warn", detail)
 

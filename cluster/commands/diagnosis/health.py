@@ -12,13 +12,11 @@ from cluster.commands.connection import client_settings, connection_options, tim
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json, print_table
-from cluster.commands.wording import report
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document, problems_of, records_of
 from cluster.diagnosis.survey import NODE_SECONDS, Node, in_same_cluster, survey
 from raftkv.client import Client
 from raftkv.raft.health.grouping import ProblemGroup, group_problems
-from raftkv.raft.health.verdict import ClusterHealth, summary_of
-from raftkv.system.phrases import phrase
+from raftkv.raft.health.verdict import ClusterHealth
 
 # The timeout for the status request, and again for the read. It is long so that a slow node on a busy machine
 # isn't reported as down.
@@ -61,7 +59,7 @@ def exit_if_denied(nodes: Sequence[Node], exit_code: int = EXIT_UNAVAILABLE) -> 
 def report_health(health: ClusterHealth, nodes: Sequence[Node]) -> None:
     """Prints the health summary on stderr, and exits if the cluster is down."""
     exit_if_denied(nodes)
-    report(phrase(f"{health.state}: ", summary_of(health)), err=True)
+    click.echo(f"{health.state}: {health.summary}", err=True)
     _print_problems(health, nodes, err=True)
     _advise(health, nodes)
     if health.state == "down":
@@ -131,7 +129,7 @@ def _print_report(result: ClusterHealth, nodes: list[Node], *, as_json: bool) ->
         return
     if sys.stdout.isatty():
         exit_if_denied(nodes, EXIT_CODES[result.state])
-    report(phrase(f"{result.state}: ", summary_of(result)))
+    click.echo(f"{result.state}: {result.summary}")
     print_table(_COLUMNS, map(_row, nodes))
     _print_problems(result, nodes, err=False)
     _advise(result, nodes)

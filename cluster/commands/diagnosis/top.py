@@ -26,7 +26,6 @@ from rich.text import Text
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.output import output_option, print_json, size
-from cluster.commands.wording import worded
 from cluster.diagnosis.activity import ClusterSample, History, NodeSample, Sampler
 from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import Client
@@ -138,7 +137,7 @@ def _parts(cluster: ClusterSample, history: History) -> Iterator[RenderableType]
 def _heading(cluster: ClusterSample) -> Text:
     text = Text()
     text.append(
-        worded(cluster.summary),
+        cluster.summary,
         "bold green" if cluster.state == "healthy" else "bold red",
     )
     text.append(

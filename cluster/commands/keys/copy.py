@@ -21,7 +21,6 @@ from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
 from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.progress import Progress
-from cluster.commands.wording import readable
 from raftkv.client import ClientError, Copied, NotFound, PreconditionFailed, SyncClient
 from raftkv.client.copying import Existing
 from raftkv.system.phrases import counted
@@ -196,7 +195,7 @@ def _print_result(done: Copied, action: str, output: str, undo: UndoReport, *, d
             f"{escaped(key)}: skipped, because the key or its destination was modified concurrently", err=True
         )
     others = {"identical already": done.unchanged, "skipped": done.skipped, "left out": len(done.conflicts)}
-    sentence = f"{action} {readable(counted(done.keys, 'key'))}"
+    sentence = f"{action} {counted(done.keys, 'key')}"
     if done.keys > 1 or not done.atomic:
         sentence += " atomically" if done.atomic else " in several transactions"
     sentence += "".join(f", {count} {what}" for what, count in others.items() if count)
@@ -261,5 +260,5 @@ class _Report:
                 f"raftkv: this {self._verb} doesn't fit into one transaction, so it is not atomic. If it is "
                 "interrupted, run it again to finish"
             )
-            self._progress = Progress(self._verb, f"of {readable(counted(total, 'key'))}")
+            self._progress = Progress(self._verb, f"of {counted(total, 'key')}")
         self._progress.show(done)

@@ -20,7 +20,6 @@ from cluster.commands.keys.interrupts import check_interrupt, deferring_interrup
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
 from cluster.commands.output import print_json
-from cluster.commands.wording import report
 from cluster.migration.copy import Copy, SyncResult
 from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, parse_endpoints, tls_context
@@ -72,7 +71,7 @@ async def _copy(
         _confirm_replace(item.key, yes=yes)
     start = os.fsencode(prefix)
     mirror = Copy(
-        etcd, client, start, prefix_end(start), lambda text: report(text, err=True), undo, check_interrupt
+        etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True), undo, check_interrupt
     )
     if not once:
         # Ctrl-C is the normal way to end the replication. It must only stop following etcd's changes, so that

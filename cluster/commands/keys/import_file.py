@@ -33,7 +33,7 @@ from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import put_file, read_limits
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
-from cluster.commands.wording import WARNING_PREFIX, report, worded
+from cluster.commands.wording import WARNING_PREFIX
 from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.client import (
     BadRequest,
@@ -49,7 +49,7 @@ from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.errors import ValueLost
 from raftkv.model import UNREACHABLE_REVISION
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 from raftkv.system.threads import in_thread
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class FileImport:
                 asyncio.run(self._write(source))
         except ImportFailed as failure:
             message = explain_failure(self._file_name, failure, self._counts, streamed=streamed)
-            report(escaped(f"raftkv: {message}"), err=True)
+            click.echo(escaped(f"raftkv: {message}"), err=True)
             exit_code = failure.exit_code
         else:
             exit_code = EXIT_USAGE if self._counts.rejected else 0
@@ -141,7 +141,7 @@ class FileImport:
                 yield source
         except FormatError as error:
             raise ImportFailed(
-                worded(error.args[0], err=True), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+                str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
             ) from error
         except ClientError as error:
             raise ImportFailed(describe(error), exit_code_of(error)) from error
@@ -456,13 +456,13 @@ def print_totals(counts: Counts, seconds: float, undo: UndoReport, *, as_json: b
 
 def print_dropped_leases(counts: Counts) -> None:
     if counts.leased:
-        report(
-            phrase(counted(counts.leased, "key"), " had a lease when exported, and will no longer expire"),
+        click.echo(
+            f"{counted(counts.leased, 'key')} had a lease when exported, and will no longer expire",
             err=True,
         )
     if counts.claims:
         claims = counted(counts.claims, "claim")
-        report(phrase("skipped ", claims, " on locks and queue jobs, which are free again"), err=True)
+        click.echo(f"skipped {claims} on locks and queue jobs, which are free again", err=True)
 
 
 def explain_failure(name: str, failure: ImportFailed, counts: Counts, *, streamed: bool) -> str:
@@ -470,7 +470,7 @@ def explain_failure(name: str, failure: ImportFailed, counts: Counts, *, streame
     as it is read, so its import is never all or nothing."""
     if counts.in_transaction:
         return f"the import failed: {failure}. Either all keys were written or none; importing again is safe"
-    lines = worded(counted(counts.written, "line was", "lines were"), err=True)
+    lines = counted(counts.written, "line was", "lines were")
     half_done = f"the import failed after {lines} written: {failure}"
     if counts.in_flight:
         return f"{half_done}. Later lines may have been written; importing the same puts again is safe"

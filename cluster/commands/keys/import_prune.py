@@ -33,7 +33,7 @@ from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits, write_plan
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, Progress
-from cluster.commands.wording import readable, warn
+from cluster.commands.wording import warn
 from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.api.wire.headers import media_type
 from raftkv.client import ClientError, StreamCut
@@ -41,7 +41,7 @@ from raftkv.client.encoding import key_bytes, key_text
 from raftkv.errors import ValueLost
 from raftkv.kv.record import Key
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source
@@ -70,9 +70,7 @@ def import_and_prune(
                 return job.dry_run()
             return job.run(undo, started_at)
     except FormatError as error:
-        click.echo(
-            escaped(f"raftkv: cannot import {name}: {readable(error.args[0])}. Nothing was written"), err=True
-        )
+        click.echo(escaped(f"raftkv: cannot import {name}: {error}. Nothing was written"), err=True)
         return EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
     except OSError as error:
         raise click.ClickException(f"cannot import {name}: {error}") from None
@@ -225,7 +223,7 @@ class _Prune:
         if limit is not None and count > limit:
             advice = "Check the input and --prefix, and raise the limit if this is intended"
             raise FormatError(
-                phrase("it would delete ", counted(count, "key"), f", but --max-deletes is {limit}. {advice}")
+                f"it would delete {counted(count, 'key')}, but --max-deletes is {limit}. {advice}"
             )
         for suspicion, is_allowed in self._suspicions(plan, changes) if count else ():
             if self._options.strict and not is_allowed:

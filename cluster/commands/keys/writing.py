@@ -28,7 +28,6 @@ from cluster.commands.failures import describe
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.output import escaped
 from cluster.commands.progress import Progress, upload_progress
-from cluster.commands.wording import report
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
 from raftkv.client.copy_steps import has_revision
 from raftkv.client.encoding import key_bytes, key_text
@@ -38,7 +37,7 @@ from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
 from raftkv.errors import Forbidden, RaftkvError, ValueLost
 from raftkv.kv.record import Key
 from raftkv.model import UNREACHABLE_REVISION, Item
-from raftkv.system.phrases import counted, phrase
+from raftkv.system.phrases import counted
 
 REPORTED_KEYS_MAX: Final = 10
 
@@ -166,7 +165,7 @@ async def write_plan(
                     await _write_phase(client, phases.last, values, outcome)
             except (ClientError, RaftkvError, OSError, click.Abort, asyncio.CancelledError):
                 keys = counted(outcome.written, "key was", "keys were")
-                report(phrase(keys, " written. Run this again for the remaining keys"), err=True)
+                click.echo(f"{keys} written. Run this again for the remaining keys", err=True)
                 raise
 
 

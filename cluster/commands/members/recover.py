@@ -40,7 +40,7 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option, members_from_environment
-from cluster.commands.wording import WARNING_PREFIX, findings_only_option, instruct, report, warn
+from cluster.commands.wording import WARNING_PREFIX, findings_only_option, instruct, warn
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.reading.moments import text_of
 from raftkv.backup.tiered.objects import Objects
@@ -60,7 +60,7 @@ from raftkv.restore.restore import open_store
 from raftkv.restore.survivors import count_survivors
 from raftkv.restore.values import Destination, copy_to_cluster, has_values
 from raftkv.storage.encryption import DiskKeys
-from raftkv.system.phrases import counted, inflected, phrase
+from raftkv.system.phrases import counted, inflected
 
 _WARNING = """\
 Recovery loses any data that was stored only on the lost disks: the newest acknowledged writes may be missing,
@@ -369,13 +369,10 @@ def _report_recovery(options: _Options, disk: Salvaged, cluster: str, *, is_copy
     if not is_copy:
         instruct(_WARNING)
     survivors = count_survivors(machine, click.echo)
-    report(
-        phrase(
-            f"taken: {disk.directory}, index {disk.last.log_index} of term {disk.last.term}, "
-            f"revision {machine.revision}, ",
-            counted(survivors.keys, "key"),
-            f"; known there to be committed: index {disk.committed}",
-        )
+    click.echo(
+        f"taken: {disk.directory}, index {disk.last.log_index} of term {disk.last.term}, revision "
+        f"{machine.revision}, {counted(survivors.keys, 'key')}; known there to be committed: index "
+        f"{disk.committed}"
     )
     if written_at := _last_write_time(disk):
         click.echo(f"last write on that disk: {written_at}")
@@ -430,13 +427,11 @@ def _announce(state: _OldCluster, answers: Answers, *, in_place: bool) -> None:
         case _OldCluster.SERVING if in_place:
             raise BadRequest(f"{not_lost}have a leader. Nothing was changed, so start this node again")
         case _OldCluster.SERVING:
-            warning = phrase(
-                f"{WARNING_PREFIX}{not_lost}",
-                inflected(len(answers.serving), "has", "have"),
-                " a leader. The new cluster will be only a copy. To replace that cluster, stop its nodes and "
-                "recover again",
+            warning = (
+                f"{WARNING_PREFIX}{not_lost}{inflected(len(answers.serving), 'has', 'have')} a leader. The "
+                "new cluster will be only a copy. To replace that cluster, stop its nodes and recover again"
             )
-            report(warning, err=True)
+            click.echo(warning, err=True)
         case _OldCluster.REPLACED if in_place:
             raise BadRequest(
                 f"{replaced}. Nothing was changed. Add this node to that cluster, or stop that cluster first"
@@ -566,7 +561,7 @@ def _copy_values(
     with (
         open_store(source_url or _store_with_values(disk, values.url, keys), keys) as source,
         open_store(values.url, keys) as target,
-        ProgressBar(report) as bar,
+        ProgressBar(click.echo) as bar,
     ):
         copy_to_cluster(
             disk.recovered,

@@ -28,7 +28,8 @@ from raftkv.kv.machine import Machine
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.loader import load_machine
-from raftkv.system.phrases import byte_size, counted, phrase
+from raftkv.system.phrases import counted
+from raftkv.system.units import readable_size
 
 Reporter = Callable[[str], None]
 OnDamage = Callable[[str], None]  # gets what is wrong with each snapshot that is skipped
@@ -162,12 +163,7 @@ class Replayer:
         try:
             manifest = snapshots.manifest(upload.snapshot)
             self._report(
-                phrase(
-                    f"snapshot {manifest.id}: ",
-                    counted(manifest.keys, "key"),
-                    ", ",
-                    byte_size(manifest.bytes),
-                )
+                f"snapshot {manifest.id}: {counted(manifest.keys, 'key')}, {readable_size(manifest.bytes)}"
             )
             return Base(load_machine(snapshots, manifest.id, progress), manifest.term, manifest)
         except SnapshotDamaged:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from raftkv.raft.health.records import MemberRecord, quorum_of
-from raftkv.system.phrases import Phrase, counted, phrase, readable
+from raftkv.system.phrases import counted
 
 State = Literal["healthy", "degraded", "down"]
 Kind = Literal[
@@ -86,7 +86,7 @@ def judge(
 ) -> ClusterHealth:
     quorum = quorum_of(members)
     tolerated = max(0, quorum.tolerance)
-    summary = str(_describe_quorum(quorum.reachable, len(quorum.voters), leader, term, tolerated))
+    summary = _describe_quorum(quorum.reachable, len(quorum.voters), leader, term, tolerated)
     state: State = "degraded" if problems else "healthy"
     if not any(map(serves, members)):
         state, summary = "down", next((member.not_ready for member in members if member.not_ready), summary)
@@ -107,23 +107,10 @@ def judge(
     )
 
 
-def summary_of(health: ClusterHealth) -> str:
-    """Returns the summary together with its wording for a terminal."""
-    if health.state == "down":
-        return health.summary
-    return _describe_quorum(
-        health.reachable, health.voters, health.leader, health.term, health.failures_tolerated
-    )
-
-
-def _describe_quorum(reachable: int, voters: int, leader: str | None, term: int, tolerated: int) -> Phrase:
+def _describe_quorum(reachable: int, voters: int, leader: str | None, term: int, tolerated: int) -> str:
     led = f"{leader} leads in term {term}" if leader else "no leader"
-    tolerance = Phrase("none may fail", "the next failure stops it")
-    if tolerated:
-        tolerance = Phrase(
-            f"{tolerated} more may fail", f"tolerates {readable(counted(tolerated, 'failure'))}"
-        )
-    return phrase(f"{reachable} of {voters} voters respond, {led}, ", tolerance)
+    tolerance = f"tolerates {counted(tolerated, 'failure')}" if tolerated else "the next failure stops it"
+    return f"{reachable} of {voters} voters respond, {led}, {tolerance}"
 
 
 def serves(member: MemberRecord) -> bool:

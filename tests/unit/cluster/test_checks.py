@@ -25,7 +25,6 @@ from cluster.diagnosis.machine_checks import disk_space_check, file_system_check
 from cluster.diagnosis.readings import Readings
 from cluster.diagnosis.survey import Node
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
-from raftkv.system.phrases import phrase, readable
 from tests.unit.cluster.statuses import node, peers, unreachable_node
 
 LIMITS = {"limits": [{"name": "connections_max", "value": 10_000}]}
@@ -135,13 +134,12 @@ def test_secret_rotation_steps_are_reported() -> None:
                 for name in ("n1", "n2")
             ]
         check = secret_check(nodes)
-        return phrase(f"{check.state} ", check.detail)
+        return f"{check.state} {check.detail}"
 
     assert report((1, 1)).startswith("ok")
     assert report((1, 1), unreachable="n3").startswith("ok")
     assert "firewall, or the secret files differ" in report((1, 1), unreachable="n2")
-    assert report((2, 1), old="n2").startswith("warn n2 still use")
-    assert readable(report((2, 1), old="n2")).startswith("warn n2 still uses ")
+    assert report((2, 1), old="n2").startswith("warn n2 still uses ")
     assert report((2, 2), unreachable="n2").endswith("keep it")
     assert "remove the old one from the secret file of n1, n2" in report((2, 2))
 

@@ -124,7 +124,7 @@ EXAMPLES: Final[dict[type, Any]] = {
     PeerStatus: _PEER,
     ClusterHealth: {
         "state": "healthy",
-        "summary": "3 of 3 voters respond, n1 leads in term 3, 1 more may fail",
+        "summary": "3 of 3 voters respond, n1 leads in term 3, tolerates 1 failure",
         "problems": [],
         "leader": "n1",
         "term": 3,

@@ -8,8 +8,8 @@ from cluster.commands.backups.status import _print_spans
 from cluster.commands.wording import quota_amount
 from cluster.diagnosis.cluster_checks import NO_BACKUPS
 from raftkv.raft.health.records import MemberRecord
-from raftkv.raft.health.verdict import judge, summary_of
-from raftkv.system.phrases import byte_size, counted, phrase, readable
+from raftkv.raft.health.verdict import judge
+from raftkv.system.phrases import counted
 from tests.documentation.examples import output_matches
 from tests.unit.cluster.commands.running import node, run, run_against
 from tests.unit.cluster.commands.terminal import on_terminal
@@ -17,22 +17,17 @@ from tests.unit.fake_node import Reply, problem
 
 
 @pytest.mark.parametrize(
-    ("text", "piped", "shown"),
+    ("text", "expected"),
     [
-        (
-            phrase(counted(1, "snapshot"), " of ", byte_size(10893)),
-            "1 snapshots of 10893 bytes",
-            "1 snapshot of 11 KiB",
-        ),
-        (counted(1, "key is", "keys are"), "1 keys are", "1 key is"),
-        (counted(0, "key"), "0 keys", "0 keys"),
-        (quota_amount(1, "watches"), "1 watches", "1 watch"),
-        (quota_amount(2048, "bytes"), "2048 bytes", "2.0 KiB"),
-        (phrase("/my 1 keys: ", phrase(counted(1, "file"))), "/my 1 keys: 1 files", "/my 1 keys: 1 file"),
+        (counted(1, "key is", "keys are"), "1 key is"),
+        (counted(0, "key"), "0 keys"),
+        (quota_amount(1, "watches"), "1 watch"),
+        (quota_amount(2, "watches"), "2 watches"),
+        (quota_amount(2048, "bytes"), "2.0 KiB"),
     ],
 )
-def test_counts_and_sizes_are_readable_and_other_text_is_left_alone(text, piped, shown):
-    assert (text, readable(text)) == (piped, shown)
+def test_counts_and_sizes_are_readable(text, expected):
+    assert text == expected
 
 
 @pytest.mark.parametrize(
@@ -41,7 +36,7 @@ def test_counts_and_sizes_are_readable_and_other_text_is_left_alone(text, piped,
 )
 def test_the_verdict_says_what_the_cluster_tolerates(voters, ending):
     members = [MemberRecord(f"n{number}", unreached=()) for number in range(voters)]
-    assert readable(summary_of(judge(members, [], leader="n0", term=1))).endswith(ending)
+    assert judge(members, [], leader="n0", term=1).summary.endswith(ending)
 
 
 @pytest.mark.parametrize(
@@ -102,13 +97,6 @@ def test_the_doctor_notes_the_lack_of_backups(monkeypatch):
     assert "--snapshots" in run("doctor").stderr
     shown = on_terminal(run, "doctor")
     assert (shown.exit_code, shown.stdout.split()[0], "--snapshots" in shown.stdout) == (0, "note", True)
-
-
-def test_json_gets_the_wording_for_scripts(monkeypatch):
-    check = NO_BACKUPS._replace(detail=counted(1, "snapshot"))
-    monkeypatch.setattr("cluster.commands.diagnosis.doctor._checks", lambda *_: [check])
-    assert json.loads(on_terminal(run, "doctor", "-o", "json").stdout)["detail"] == "1 snapshots"
-    assert on_terminal(run, "doctor").stdout.endswith("1 snapshot\n")
 
 
 @pytest.mark.parametrize("archive", [None, {"store": "s3://kv"}])

@@ -32,7 +32,7 @@ def verdict_on(members: list[MemberRecord]) -> ClusterHealth:
 def test_members_without_a_problem_are_healthy(fields: dict[str, Any]) -> None:
     health = verdict(n3=fields)
     assert (health.state, health.problems) == ("healthy", ())
-    assert health.summary == "3 of 3 voters respond, n1 leads in term 3, 1 more may fail"
+    assert health.summary == "3 of 3 voters respond, n1 leads in term 3, tolerates 1 failure"
 
 
 @pytest.mark.parametrize(
