@@ -59,7 +59,7 @@ A result is stored as plain arrays:
     result = [tag, field*]
     item   = [key, value, content_type, create_revision, mod_revision, version, lease?, reference?]
 
-An item's last two elements are left out if they are not set, since older releases don't know them.
+An item's last two elements are left out if they are not set.
 A field may be a result, an item, or an array of either. A tag is text and a key is bytes, so the type of the
 first element tells the three apart.
 """
@@ -120,7 +120,7 @@ class Terms(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Qualified(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The fingerprint of a request that has terms. A bare number is `Terms.ttl_ms`, as 0.6.0 encodes it.
+    """The fingerprint of a request that has terms. A bare number is `Terms.ttl_ms`.
 
     New options change the type of an existing field instead of adding a field, so that an older release fails
     to decode the log entry. It would silently ignore an additional field, and then restore a different state
@@ -142,8 +142,7 @@ def digest_of(fingerprint: Fingerprint) -> bytes:
 
 
 def acknowledging(digest: bytes, number: int) -> bytes:
-    """Returns the fingerprint of a write that acknowledges its sequence up to `number`. An older release
-    takes it for a longer digest, so it can still restore the log."""
+    """Returns the fingerprint of a write that acknowledges its sequence up to `number`."""
     return _ACKNOWLEDGING.pack(digest, number)
 
 

@@ -41,8 +41,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
     never becomes a dead letter, so the next claim continues after it instead of trying it forever.
     """
 
-    # Allowances are stored in the table of quotas. With these two fields, an earlier release that loads a
-    # snapshot decodes the row as a harmless quota without limits.
+    # Allowances are stored in the table of quotas, and begin with the two fields of a quota's row.
     reserved_1: None = None
     reserved_2: None = None
     borrowed: dict[Key, int] = {}

@@ -10,7 +10,7 @@ sort oldest first.
     NAME/attempts/000000000057       how often the job has been claimed
     NAME/errors/000000000057         why its last attempt failed
     NAME/dead/000000000057           the job, once it has used up its attempts
-    NAME/spare/…                     space that clients up to 0.7.0 reserve for claims under a full quota
+    NAME/spare/…                     unused; clients up to 0.7.0 may have left keys here
 
 A job's *claim* is the key that marks it as taken, and a worker *claims* the job by creating that key. A job
 that has used up its attempts becomes a *dead letter*, and is no longer delivered.
@@ -19,9 +19,8 @@ A job is *ready* unless it has a claim with a lease. (An import can leave a clai
 never expire.) After a failure the claim stays, with the backoff as its TTL. A job that is added with a delay
 starts with such a claim.
 
-Clients up to 0.7.0 write these keys with transactions, and users can edit them. So the keys are the only
-source of truth, and any of them may be missing or hold any value. A job that was written by hand can have
-any name in place of its number.
+Users can edit these keys. So the keys are the only source of truth, and any of them may be missing or hold
+any value. A job that was written by hand can have any name in place of its number.
 """
 
 from __future__ import annotations

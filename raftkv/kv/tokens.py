@@ -4,8 +4,6 @@
     "~" and a role's name      -> msgpack of `Role` or `RangeRole`, the same
     0x7f                       -> msgpack of `AuthState`, the same
 
-`User`, `RangeRole` and `AuthState` exist from release 0.2.0 on.
-
 The node that creates a token hashes its secret with scrypt before it proposes the record. A later release may
 append fields; missing ones get their defaults.
 
@@ -32,7 +30,7 @@ PREFIX_ROLES: Final = ("read", "write", "admin")
 OPERATOR: Final = "operator"
 BUILT_IN: Final = (*PREFIX_ROLES, OPERATOR)
 
-REVOKED_WITH_CREATOR: Final = "+"  # a suffix of `created_by`, which has no effect in older releases
+REVOKED_WITH_CREATOR: Final = "+"  # a suffix of `created_by`
 TOKENS_MAX: Final = 1_000  # a constant, because all replicas must enforce the same limit
 ROLES_MAX: Final = 100
 RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1  # The last one is the `AuthState`.

@@ -54,7 +54,6 @@ from raftkv.kv.operations.values import (
 from raftkv.model import Reference
 from raftkv.node import drill as node_drill
 from raftkv.node import snapshots as node_snapshots
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.restore import restore
 from raftkv.restore.values import Destination
 from raftkv.storage.snapshot.directory import DirectoryStore
@@ -82,7 +81,7 @@ class Past:
         self.data_at: dict[int, dict[bytes, bytes]] = {1: {}}
         self.users_of = defaultdict(list)  # by object, the states whose keys refer to it
         self.newest = self.log.begin(None, 1, 0) if rng.random() < 0.9 else None
-        self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0, cluster_level=PROTOCOL))
+        self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0))
         self.apply(SetValueMode("on"))
         steps = {self.write: 8, self.pack: 3, self.ship: 6, self.snapshot: 4, self.gap: 1, self.expire: 1}
         for step in (self.write, *rng.choices(list(steps), list(steps.values()), k=rng.randint(3, 25))):

@@ -8,5 +8,5 @@ of them.
     changes.py    the changes of the entry or the transaction that is being applied
     summaries.py  the keys of compacted changes, so that watches of other keys can continue
     past.py       reads a range at a past revision
-    format_6.py   the history in a snapshot; `format_5.py` is the same for older releases
+    format_6.py   the history in a snapshot; `format_5.py` is its older layout
 """

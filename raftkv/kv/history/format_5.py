@@ -1,5 +1,5 @@
-"""The history in snapshots of formats 3 to 5, which are written until all members run 0.4.0. See
-`format_6.py`.
+"""The history in snapshots of formats 3 to 5. A node writes format 5 only if the history and the items
+disagree, so that they cannot share their records as in `format_6.py`.
 
 Every item has its record, even if the history has it too. Each change is one pair:
 

@@ -13,7 +13,7 @@ Each change is one pair in a page. The numbers are big endian, so the pairs asce
                  1       the old record is the `new` of the key's previous change, and is not repeated
                  other   the old record is from the floor or before it, and has this length
 
-Most pairs thus end in a record that loading can use as it is. `format_5.py` has the layout of older releases.
+Most pairs thus end in a record that loading can use as it is. `format_5.py` has the older layout.
 """
 
 from __future__ import annotations

@@ -17,8 +17,7 @@ retains them briefly (`overflow`), so that watchers that were up to date still r
 `summaries.py` records the keys of dropped changes, so that a reader of other keys can continue from below the
 floor.
 
-No history is kept until a log entry enables it (`begin`), because all replicas must start at the same entry,
-and older releases keep none.
+No history is kept until a log entry enables it (`begin`), because all replicas must start at the same entry.
 """
 
 from __future__ import annotations

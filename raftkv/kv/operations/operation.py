@@ -29,10 +29,10 @@ from raftkv.kv.quotas import WriteRejected
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
 from raftkv.kv.tokens import Token
-from raftkv.levels import FIRST_LEVEL, WITH_UNLIMITED_KEYS
+from raftkv.levels import LEVEL_MIN
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Rejected, Result
 
-# The most keys that a transaction's ranges may cover below level 5. That many take 5 to 50 ms.
+# The most keys that a transaction's ranges may cover under the legacy rules. They take 5 to 50 ms.
 RANGE_KEYS_MAX: Final = 10_000
 _MEASURED_KEYS_MAX: Final = 1_001  # a page, and the key that shows whether more follow
 COUNTED_BYTES_MAX: Final = 256 << 20  # Measuring a large range stops at this size.
@@ -115,14 +115,14 @@ class PendingWrites(dict[Key, int]):
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
     ) -> int:
         """Returns an upper bound on the size of the range's first items at this point of the transaction.
-        Below level 5, returns TOO_MUCH if the transaction's ranges have too many keys in total.
+        Under the legacy rules, returns TOO_MUCH if the transaction's ranges have too many keys in total.
         """
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
         noted = 0 if keys_only else self._noted_within(start, end)
         has_many_keys = self._range_keys > RANGE_KEYS_MAX and limit > 0
-        if has_many_keys and self.machine.rules_level < WITH_UNLIMITED_KEYS:
+        if has_many_keys and self.machine.has_legacy_rules:
             return TOO_MUCH
         if not has_many_keys or limit <= _MEASURED_KEYS_MAX:  # few enough keys to measure exactly
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
@@ -165,7 +165,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
 
     name: ClassVar[str] = ""  # its name in requests; empty if it can't be requested by name
     parameters: ClassVar[tuple[Parameter, ...]] = ()  # its parameters other than keys
-    since: ClassVar[int] = FIRST_LEVEL  # the first protocol level that has it
+    since: ClassVar[int] = LEVEL_MIN  # the protocol level that it needs
 
     def apply(self, machine: Machine, revision: int) -> Result:
         """Applies the operation. A change of a key gets `revision`, which becomes the store's revision. It
@@ -197,8 +197,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         return False
 
     def scanned_keys(self, machine: Machine) -> int:
-        """Returns the number of keys in ranges that it deletes or must scan. Below level 5, `apply` rejects a
-        transaction by this count, so unlike `range_keys` it must never change."""
+        """Returns the number of keys in ranges that it deletes or must scan. Under the legacy rules, `apply`
+        rejects a transaction by this count, so unlike `range_keys` it must never change."""
         return 0
 
     def range_keys(self, machine: Machine) -> int:
@@ -216,7 +216,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
 
     @property
     def level(self) -> int:
-        """The lowest protocol level at which it may be logged. Older releases would stop at it."""
+        """The lowest protocol level at which it may be logged. An older member would stop at it."""
         return self.since
 
     @property

@@ -284,8 +284,8 @@ def copy_of_items(machine: Machine) -> Machine:
     """Returns a machine for another thread that has the same items, but no history and no leases."""
     copy = Machine()
     copy.revision = machine.revision
-    # The copy must run commands under the rules of the same protocol version.
-    copy.open_history.set_level(machine.rules_level, leases_since_ms=0)
+    if not machine.has_legacy_rules:
+        copy.open_history.end_legacy_rules(log_time_ms=0)
     copy.items.copy_from(machine.items)
     return copy
 

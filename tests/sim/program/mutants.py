@@ -210,8 +210,8 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 lease_deadlines.Deadlines,
                 "_inherited_end",
-                "if machine.rules_level >= WITH_LOGGED_LEASES:",
-                "if False:",
+                "min(ttl_s, logged_ms / 1000 + min(ttl_s, GRACE_S))",
+                "ttl_s",
             ),
         ),
         exposed_by=scenario("handovers"),
@@ -272,7 +272,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "settings-in-fingerprint",
         "a transaction that is retried at a leader with other settings is treated as a new one",
-        (Edit(transaction, "_as_requested", "VALUE_BYTES_MAX_BEFORE", "step.value_bytes_max"),),
+        (Edit(transaction, "_as_requested", "_FINGERPRINTED_BYTES_MAX", "step.value_bytes_max"),),
     ),
     Mutant(
         "absence-unnoticed",
