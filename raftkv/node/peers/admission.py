@@ -14,6 +14,7 @@ from typing import Annotated
 
 import msgspec
 
+from raftkv.levels import LEVEL_MIN
 from raftkv.model import Identity, Member, Membership
 from raftkv.node.peers import frames
 from raftkv.raft import protocol
@@ -32,8 +33,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 
     `target` is the node that the sender means to reach, and `me` holds the addresses that the sender was
     started with. It supports the protocols from `protocol_min` to `protocol`, and versions of the frame
-    format up to `frame_form`. `process` is a random ID of this run of the node, and is empty from older
-    releases.
+    format up to `frame_form`. `process` is a random ID of this run of the node. The fields are positional,
+    and the later ones have defaults, so that a release that is too old can still be told why.
 
     Before the cluster has formed, `cluster` is empty, `members` lists the configured members by name, and
     `joining` says that the sender waits to be added to an existing cluster. Afterwards, `membership` is the
@@ -53,15 +54,14 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     protocol_min: int = 1
     frame_form: int = 1
     process: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    has_leader: bool = False  # Releases before 0.8.0 neither send nor read this.
-    auto_restore: bool = False  # Releases before 0.10.0 neither send nor read this.
+    has_leader: bool = False
+    auto_restore: bool = False
 
 
 class Rejection(msgspec.Struct, frozen=True, array_like=True):
     """Why one node rejects another. `code` is stable, and `reason` tells an operator what to do.
 
-    `proven` means that two processes are known to run as the same member, so a restart is ruled out. Older
-    releases neither send nor read it.
+    `proven` means that two processes are known to run as the same member, so a restart is ruled out.
     """
 
     code: Annotated[str, msgspec.Meta(max_length=64)]
@@ -105,7 +105,7 @@ class AdmissionState:
             membership=self.membership if formed else None,
             me=own,
             joining=self.joining and not formed,
-            protocol_min=protocol.PROTOCOL_MIN,
+            protocol_min=LEVEL_MIN,
             frame_form=frames.FORM,
             process=process,
             has_leader=self.has_leader,
@@ -193,14 +193,19 @@ def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) 
             f"cluster {membership.cluster} has reached protocol level {membership.level}, but {peer} "
             f"supports at most level {newest} (release {hello.release}): upgrade {peer}",
         )
-    if newest >= protocol.PROTOCOL_MIN and oldest <= protocol.PROTOCOL:
-        return None
-    behind = peer if newest < protocol.PROTOCOL_MIN else own_name
-    return Rejection(
-        "other_protocol",
-        f"{peer} supports protocol levels {oldest} to {newest} (release {hello.release}), but {own_name} "
-        f"supports {protocol.PROTOCOL_MIN} to {protocol.PROTOCOL}: upgrade {behind}, one release at a time",
-    )
+    if newest < LEVEL_MIN:
+        return Rejection(
+            "other_protocol",
+            f"{peer} runs release {hello.release} (protocol level {newest}), which is too old for "
+            f"{own_name}. {protocol.WAYS_TO_UPGRADE}",
+        )
+    if oldest > protocol.PROTOCOL:
+        return Rejection(
+            "other_protocol",
+            f"{peer} supports protocol levels {oldest} to {newest} (release {hello.release}), but {own_name} "
+            f"supports at most level {protocol.PROTOCOL}: upgrade {own_name}, one release at a time",
+        )
+    return None
 
 
 def _admit_unformed(

@@ -70,8 +70,7 @@ class MemberRecord:
     zone: str = ""
     """Value of `--zone`, or empty if unset or unknown."""
     leader_priority: int | None = None
-    """Value of `--leader-priority`, or None if unknown. Placement is reported once all members run 0.6.0 or
-    later."""
+    """Value of `--leader-priority`, or None if unknown."""
     is_distant: bool = False
     """Whether the member has significantly higher latency to a quorum than another voter. Among otherwise
     equal voters, it is the last choice for leader."""
@@ -91,8 +90,7 @@ class MemberRecord:
 
     @property
     def has_reported(self) -> bool:
-        """Whether its readiness, links and alarms are known. A node before release 0.5.0 does not share
-        them."""
+        """Whether its readiness, links and alarms are known."""
         return self.unreached is not None
 
     @property
