@@ -239,7 +239,7 @@ class NodeStatus:
     running_predecessor: str = ""
     """Member of a predecessor cluster that recently tried to connect to this node, or empty."""
     restored: AutomaticRestore | None = None
-    """None unless `--auto-restore` has created the cluster, with release 0.11.0 or later on every member."""
+    """None unless `--auto-restore` has created the cluster."""
     auto_restore: AutoRestoreStatus = AutoRestoreStatus()
 
 

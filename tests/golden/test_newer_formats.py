@@ -21,11 +21,12 @@ from raftkv.backup.layout.documents import encode
 from raftkv.backup.layout.store import BackupStore, StoreRecord
 from raftkv.errors import RaftkvError, ReleaseTooOld
 from raftkv.kv.command import decode_entry
+from raftkv.levels import LEVEL_MIN
 from raftkv.node import startup
 from raftkv.node.peers import admission, identity
 from raftkv.node.peers.admission import admit
 from raftkv.node.peers.handshake import HandshakeFailed
-from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.storage.journal.frame import encode_frame
 from raftkv.storage.journal.recovery import recover
 from raftkv.storage.journal.segment_header import SegmentHeader, encode_header, segment_name
@@ -158,13 +159,13 @@ NEWER: dict[str, tuple[Callable[[Path], None], str, str, str]] = {
     "a member with too new a protocol": (
         lambda path: newer_hello(path, protocol=PROTOCOL + 2, protocol_min=PROTOCOL + 1),
         f"{PROTOCOL + 1} to {PROTOCOL + 2}",
-        f"{PROTOCOL_MIN} to {PROTOCOL}",
+        f"{LEVEL_MIN} to {PROTOCOL}",
         "upgrade n2",
     ),
     "a member with too old a protocol": (
         lambda path: newer_hello(path, protocol=0, protocol_min=0),
         "0 to 0",
-        f"{PROTOCOL_MIN} to {PROTOCOL}",
+        f"{LEVEL_MIN} to {PROTOCOL}",
         "upgrade n1",
     ),
     "a member below the cluster's level": (

@@ -88,8 +88,7 @@ class Probe(_Control, frozen=True, tag="a"):
 class Ready(_Control, frozen=True, tag="r"):
     """The response to Probe from a member that is empty. It repeats the `round`.
 
-    `encoded_finding` is the ID of the store for HasBackup, "" for NoBackup, and None for Undecided. Releases
-    before 0.10.0 neither send nor read it.
+    `encoded_finding` is the ID of the store for HasBackup, "" for NoBackup, and None for Undecided.
     """
 
     round: str
@@ -394,7 +393,7 @@ class Forming:
             return ()
         finding = self._own_finding(state)
         if finding != NO_BACKUP and not self._connected[self._coordinator].auto_restore:
-            return ()  # An older release would take any Ready for consent to start empty.
+            return ()  # That coordinator can only start an empty cluster.
         return (SendControl(self._coordinator, Ready.of(state.probe.round, finding)),)
 
     def _own_finding(self, state: _Empty) -> Finding:
@@ -523,7 +522,7 @@ class Forming:
         if isinstance(own, HasBackup) and not restores:
             return (
                 "there is a backup to restore, but it runs without --auto-restore. Start every member with "
-                "that option, which needs release 0.10.0 or later"
+                "that option"
             )
         if restores and not self._auto_restore and state.ready.get(name) != NO_BACKUP:
             return "it has --auto-restore. If there is a backup, start this node with that option too"

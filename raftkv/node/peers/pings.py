@@ -1,4 +1,4 @@
-"""Checks a connection from end to end, and measures its round trip. Added in 0.4.0. No I/O.
+"""Checks a connection from end to end, and measures its round trip. No I/O.
 
 An open socket proves nothing: a proxy acknowledges whatever it is sent, long after its own connection has
 died. So the dialer sends pings, and the acceptor responds on the same connection, whose way back is otherwise

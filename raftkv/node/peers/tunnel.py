@@ -1,4 +1,4 @@
-"""Carries byte streams between members over their Raft connections, from release 0.3.0 on.
+"""Carries byte streams between members over their Raft connections.
 
 A follower relays a request that needs the leader through such a stream (`api/pipeline/relay/`), so members
 need only each other's Raft port. At both ends a stream is an asyncio transport. The leader serves it like a

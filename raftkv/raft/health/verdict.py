@@ -195,5 +195,3 @@ def _problems_of(member: MemberRecord) -> Iterator[Problem]:
     for alarm in member.alarms:
         if alarm.name != "no_leader":  # reported already, as "not ready"
             yield Problem("alarm", alarm.detail, member.name, alarm.name)
-    if member.unfit and not member.has_reported:
-        yield Problem("other", f"{member.name} is unfit to lead: {', '.join(member.unfit)}")

@@ -8,8 +8,7 @@ Any other damage may concern acknowledged writes, so it is an error. Three facts
 - A disk writes a sector of 512 bytes completely or not at all, and frames go into preallocated zeros. So an
   incomplete frame lacks whole sectors or its end. A complete frame with a wrong checksum was changed later.
   (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) Stored zeros could
-  look like an unwritten sector, so `frame.py` adds filler bytes to such a frame. The first release can't
-  read those, so they are left out while a member may still run it.
+  look like an unwritten sector, so `frame.py` adds filler bytes to such a frame.
 - A segment gets its name once its first frames are synced. So its header and these frames are always
   complete.
 

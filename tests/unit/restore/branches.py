@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.kv.command import encode, encode_entry
-from raftkv.levels import LEVEL_MIN
 from raftkv.model import Member, Predecessor
 from raftkv.node.restore import membership_of
 from raftkv.storage.snapshot.store import write_snapshot
@@ -30,7 +29,7 @@ class Backups:
         source.local._clock = lambda: TIME_MS / 1000 + index
         members = [Member("n1", f"127.0.0.1:{port}", "http://127.0.0.1:10")]
         membership = replace(
-            membership_of(cluster, members, LEVEL_MIN),
+            membership_of(cluster, members),
             predecessors=tuple(Predecessor(each, abandoned=False) for each in predecessors),
         )
         for at, command in enumerate(log, 2):

@@ -8,13 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.errors import ConfigError, Fatal
+from raftkv.levels import LEVEL_MIN
 from raftkv.model import Identity, Member
 from raftkv.node.peers.admission import check_admission
 from raftkv.node.peers.forming import Confirmed, Formed, Forming, Found, Persist, Probe, Ready, SendControl
 from raftkv.node.peers.identity import Stored, begin_join, generate_id, load_or_create, reconcile
 from raftkv.node.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, changed
-from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
+from raftkv.raft.protocol import PROTOCOL
 from tests.unit.node.peers.members import FOUNDING, MEMBERS, N4, OWN, hello_of, known
 
 JOINER = Identity("n4", "4" * 32, "")
@@ -86,7 +87,7 @@ def test_a_joining_node_admits_only_a_cluster_that_has_added_it() -> None:
         (3, 1, 2, "old_release", "n2"),
         (1, PROTOCOL, PROTOCOL + 1, None, ""),
         (1, PROTOCOL + 1, PROTOCOL + 1, "other_protocol", "n1"),
-        (0, 0, PROTOCOL_MIN - 1, "other_protocol", "n2"),
+        (0, 0, LEVEL_MIN - 1, "other_protocol", "n2"),
     ],
 )
 def test_a_member_needs_a_common_protocol_and_the_clusters_level(level, oldest, newest, code, behind) -> None:
