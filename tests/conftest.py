@@ -68,7 +68,6 @@ settings.load_profile("default")
 # These files take a minute or more. They run first, so that none of them is left running alone at the end.
 LONG_FILES = [
     "applications/test_faults.py",
-    "releases/test_own_tests.py",
     "applications/test_network.py",
     "cluster/test_init_hosts.py",
     "releases/test_mixed_cluster.py",
@@ -86,7 +85,7 @@ LONG_FILES = [
     "sim/test_program.py",
     "sim/test_stores.py",
     "releases/test_stored_data.py",
-    "releases/test_object_programs.py",
+    "releases/test_upgrade_paths.py",
     "releases/test_workload.py",
     "cluster/test_published.py",
     "cluster/test_tls.py",

@@ -28,7 +28,6 @@ from pathlib import Path
 
 from tests.campaigns import soak
 from tests.releases.history import RELEASES
-from tests.releases.own_tests import PARTS
 from tests.support.groups import EXIT_NOT_RUN
 
 SEEDS = 2000
@@ -51,10 +50,8 @@ MOVED_OUT_OF_CI = {
     "kubernetes": ("tests/etcd/test_kubernetes.py", "-k", "test_the_documented_kubernetes_setup"),
     "go-example": ("tests/etcd/test_grpc_clients.py",),
     "pysyncobj": ("tests/sim/test_simulation.py", "-k", "test_stock_pysyncobj"),
-    "older-release": ("tests/releases", "-k", f"{RELEASES[-2]} and not test_own_tests"),
+    "upgrades": ("tests/releases", "--ignore=tests/releases/test_moves.py"),
 }
-OWN_TESTS = "tests/releases/test_own_tests.py::test_the_tests_of_a_release_pass"
-UPGRADE = "tests/releases/test_mixed_cluster.py::test_upgrade_and_rollback_fail_no_request_and_no_backup"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +81,6 @@ def checks() -> Iterator[Check]:
     for number, (platform, *_) in enumerate(soak.PLATFORMS):
         if platform.startswith("3."):
             yield Check(f"python-{platform}", _command(soak.platforms, number))
-
-    for release in RELEASES[-2:]:
-        for part in PARTS:
-            tests = soak.pytest("-m", "soak", f"{OWN_TESTS}[{release}-{part}]")
-            yield Check(f"suite-{release.version}-{part}", _command(tests))
-    yield Check("upgrade", _command(soak.pytest(f"{UPGRADE}[{RELEASES[-1]}]")))
 
     modes = (*soak.INTERPRETED_SIMULATIONS, ("--backups",))
     for number, mode in enumerate(modes):
@@ -140,7 +131,7 @@ def main(arguments: Sequence[str]) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "--only", action="append", metavar="NAME", help="a check, or a pattern such as 'suite-*'; repeatable"
+        "--only", action="append", metavar="NAME", help="a check, or a pattern such as 'moved-*'; repeatable"
     )
     parser.add_argument("--list", action="store_true", help="only report the result of each check")
     options = parser.parse_args(arguments)

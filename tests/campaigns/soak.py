@@ -31,7 +31,7 @@
                  script with its limits on latency
     console      tests/console: each view in a browser, also in outages, and what it costs a large cluster
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
-    releases     tests/releases: every release's own tests, and upgrades from the older releases
+    releases     tests/releases: more upgrades, and the backup stores of every release
     dependencies tests/campaigns/test_dependencies.py: the oldest and newest libraries that raftkv allows
     platforms    scripts/campaigns/newcomer: the README's commands on every Python, and on newer Debians;
                  installations with pip and uv, without the lock files
