@@ -55,7 +55,7 @@ def main() -> int:
     if os.environ.get("PYTHONHASHSEED") != "0":  # sets of names iterate in the order of their hashes
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, *sys.argv])
-    prepare(options.program, options.level)
+    prepare(options.program)
     if options.list_mutants:
         for mutant in _mutants(_program_kind(options)):
             print(f"{mutant.name:28} {mutant.description}")
@@ -65,7 +65,7 @@ def main() -> int:
     return _simulate(options)
 
 
-def prepare(program: bool, level: int | None) -> None:
+def prepare(program: bool) -> None:
     """Runs in each process before it imports raftkv."""
     gc.set_threshold(200_000)  # Imports and runs create many objects that stay.
     logging.disable(logging.CRITICAL)  # nodes log every fault; the transcript has them all in order
@@ -73,10 +73,6 @@ def prepare(program: bool, level: int | None) -> None:
         from tests.sim.program import system
 
         system.install()
-    elif level is not None:
-        from tests.sim import node
-
-        node.LEVEL = level
 
 
 def _program_kind(options: argparse.Namespace) -> str:
@@ -129,7 +125,6 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--start", type=int, help="first seed (default: 0, or one known to find the mutant)")
     parser.add_argument("--nodes", type=int, help="cluster size: 1, 3 or 5 (default: 3, or the mutant's)")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes (default: 1)")
-    parser.add_argument("--level", type=int, help="without --program: an older protocol level than today's")
     parser.add_argument("--stock", action="store_true", help="run PySyncObj as released instead of raftkv")
     parser.add_argument("--program", action="store_true", help="run the whole program, and its clients")
     parser.add_argument(
@@ -249,7 +244,7 @@ def _results(
     batch = SEEDS_PER_PROCESS * options.jobs
     for start in range(0, len(jobs), batch):
         # Unlike multiprocessing.Pool, this pool raises an error if one of its processes dies.
-        with ProcessPoolExecutor(options.jobs, context, prepare, (options.program, options.level)) as pool:
+        with ProcessPoolExecutor(options.jobs, context, prepare, (options.program,)) as pool:
             yield from pool.map(run, jobs[start : start + batch])
 
 
