@@ -1,4 +1,4 @@
-"""The command lines of earlier releases select the same work in `scripts/bench.py`, or say what does."""
+"""Each option of `scripts/bench.py` selects its work, or is rejected with the reason."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def parse(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Parse:
         ("--matrix", {"parts": ["idle", "failover", "requests"]}),
         ("--matrix put", {"parts": ["requests"]}),
         ("--matrix failover", {"parts": ["failover"]}),
-        ("--jobs 1000 --systems etcd-grpc", {"keys": 2500, "systems": ["etcd"]}),
+        ("--jobs 1000 --systems etcd", {"keys": 2500, "systems": ["etcd"]}),
     ],
 )
 def test_a_flag_selects_its_work(parse: Parse, line: str, expected: dict[str, object]) -> None:
@@ -65,10 +65,6 @@ def test_write_docs_takes_the_latest_run(parse: Parse, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("--probe growth", "Instead, --flat-cost"),
-        ("--operations put mix", "Instead, --parts deployed"),
-        ("--systems etcd-secured", "Instead, --parts deployed"),
-        ("--chart a.png", "Instead, --publish"),
         ("--write-docs", "has no saved run"),
         ("--deployed-keys 5000", "at least 100000"),
     ],
