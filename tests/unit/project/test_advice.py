@@ -18,7 +18,6 @@ from raftkv.node.peers import admission, context, handshake
 
 TESTS = Path(__file__).parents[2]
 NOT_FOLLOWED = {
-    "other_protocol",  # No two releases are that far apart yet.
     *("store_unavailable", "value_lost"),  # The alarms `store_unreachable` and `values_lost` say what to do.
     "wrong_certificate",  # A node does not start with one, and the remedy for that error is tested.
     "too_many_leases",  # It takes a million of them.

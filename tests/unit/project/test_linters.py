@@ -5,12 +5,12 @@ import subprocess
 
 import pytest
 
-from tests.releases.history import RELEASES, ROOT, files_of
+from tests.releases.history import ROOT, files_of, release_of
 from tests.support.needs import find_program
 
 pytestmark = pytest.mark.needs("git history", "shellcheck", "biome")
 
-LAST_UNLINTED = next(release for release in RELEASES if release.version == "0.6.0")
+LAST_UNLINTED = release_of("0.6.0")
 
 
 def findings(path):
