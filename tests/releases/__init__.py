@@ -1,19 +1,17 @@
-"""Tests that today's code keeps the promises of every earlier release.
+"""The release gate: programs of the latest release keep working, and the data of every release opens.
 
     history.py       the list of releases, and how to run one from git history
-    own_tests/       runs a release's own tests against today's code
-    file_script.py   imports and exports generated files, so that two releases can be compared
-    object_programs.py generates object programs for that purpose; `object_host.py` runs them
     surface.py       collects the public surface of a build; `deployments.py`: that of its chart and image
     workload/        runs the same requests, commands and calls on two builds, and describes the results
     comparison.py    the rule for comparing both: only additions are allowed
     stored_data.py   makes a release store data with every feature that it has
     stored_values.py the same with values in the store; `replicated_objects.py`: with a `Replica`
     record.py        records a release's surface and data in `tests/golden/releases/<commit>/`
+    archives.py      extracts and checks the recorded data
 
 The recordings are committed, so the tests that read them need no git history. Never edit a recording to make
 a test pass: it describes what users already depend on.
 
-"Today" is the working tree. `TODAY_COMMIT=a7144801` puts that commit in its place, in all tests that run
+"Today" is the working tree. `TODAY_COMMIT=COMMIT` puts that commit in its place, in all tests that run
 today's code as a process. That shows whether they would have found a break, and which commit brought it.
 """

@@ -63,11 +63,8 @@ def _image(dockerfile: str) -> dict[str, list[str]]:
 
 
 def _render(chart: Path, values: dict[str, Any]) -> dict[str, Any]:
-    """Returns the objects by kind and name, or none if this release does not accept the values."""
-    try:
-        files = helm_python.Chart.load(chart).render(values, name="kv", namespace="prod")
-    except helm_python.HelmError:
-        return {}
+    """Returns the objects by kind and name."""
+    files = helm_python.Chart.load(chart).render(values, name="kv", namespace="prod")
     texts = (text for path, text in sorted(files.items()) if path.endswith(".yaml"))
     manifests = (manifest for text in texts for manifest in yaml.safe_load_all(text) if manifest)
     return {f"{each['kind']} {each['metadata']['name']}": _describe(each) for each in manifests}

@@ -120,7 +120,7 @@ def dump(machine: Machine) -> bytes:
 
 def transcript(seed: int) -> Iterator[object]:
     rng = random.Random(seed)
-    history = sys.modules[type(Machine().history).__module__]  # Its path differs between releases.
+    history = sys.modules[type(Machine().history).__module__]
     history.SEGMENT_CHANGES = rng.choice((2, 8, 30))
     machine, commands = Machine(), Commands(rng)
     window = rng.choice((20, 200, 10_000)), rng.choice((5_000, 1 << 20)), rng.choice((200, 10_000))

@@ -1,4 +1,4 @@
-"""Like `random_log`, for queues and their leases. Both releases run this copy, since 0.8.0 has none."""
+"""Like `random_log`, for queues and their leases. The latest release runs its own copy."""
 
 from __future__ import annotations
 

@@ -2,9 +2,10 @@
 
     .venv/bin/python -m tests.releases.record COMMIT
 
-When `surface.py` or `deployments.py` learns to see more, record the surfaces of all releases again:
+Only the latest release has a recorded surface. When `surface.py` or `deployments.py` learns to see more,
+record it again:
 
-    .venv/bin/python -m tests.releases.record --surfaces
+    .venv/bin/python -m tests.releases.record --surface
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.releases import deployments, stored_logs
-from tests.releases.history import RELEASES, Build, MixedCluster, Release, checkout, extracting
+from tests.releases.history import LATEST, Build, MixedCluster, Release, checkout, extracting
 from tests.releases.stored_data import record_data
 from tests.releases.stored_values import record_values
 
@@ -65,9 +66,14 @@ def collect_surface(
     return json.loads(result.stdout) | deployments.collect(build.root)
 
 
-def record_surface(release: Release, directory: Path) -> None:
+def record_surface(release: Release) -> None:
+    """Replaces the surface of the release before it."""
     build = checkout(release)
-    surface = collect_surface(build, directory)
+    with tempfile.TemporaryDirectory() as directory:
+        surface = collect_surface(build, Path(directory))
+    for name in ("surface.json", "values.yaml"):
+        for path in release.golden.parent.glob(f"*/{name}"):
+            path.unlink()
     _drop_repetitions(surface["openapi"])
     (release.golden / "surface.json").write_text(_formatted(surface, depth=2) + "\n")
     (release.golden / "values.yaml").write_text((build.root / "helm/raftkv/values.yaml").read_text())
@@ -93,23 +99,16 @@ def _formatted(value: Any, depth: int) -> str:
     return "{\n" + ",\n".join(lines) + "\n}"
 
 
-def record_surfaces() -> None:
-    for release in RELEASES:
-        with tempfile.TemporaryDirectory() as directory:
-            record_surface(release, Path(directory))
-
-
 def record_logs(release: Release, directory: Path) -> None:
     with extracting(release.commit, ("raftkv", "cluster", "tests"), directory / "source") as tree:
-        if (tree / "tests/unit/kv/logs.py").exists():  # `test_same_state.py` covers releases before 0.7.0.
-            command = Build(tree, release.level).python(stored_logs.__file__, str(release.golden))
-            subprocess.run(command, check=True)
+        command = Build(tree, release.level).python(stored_logs.__file__, str(release.golden))
+        subprocess.run(command, check=True)
 
 
 def record_release(release: Release) -> None:
     release.golden.mkdir(parents=True, exist_ok=True)
+    record_surface(release)
     with tempfile.TemporaryDirectory() as directory:
-        record_surface(release, Path(directory))
         record_logs(release, Path(directory))
     for kind in release.data_kinds:
         with tempfile.TemporaryDirectory() as directory:
@@ -122,20 +121,17 @@ def record_release(release: Release) -> None:
 
 
 def main() -> None:
-    releases = {release.commit: release for release in RELEASES}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     choice = parser.add_mutually_exclusive_group(required=True)
-    choice.add_argument("commit", nargs="?", help="a release's commit, as history.py spells it")
-    choice.add_argument("--surfaces", action="store_true", help="record the surfaces of all releases again")
+    choice.add_argument("commit", nargs="?", help="the latest release's commit, as history.py spells it")
+    choice.add_argument("--surface", action="store_true", help="record only its surface again")
     arguments = parser.parse_args()
-    if arguments.surfaces:
-        record_surfaces()
-    elif arguments.commit in releases:
-        record_release(releases[arguments.commit])
+    if arguments.surface:
+        record_surface(LATEST)
+    elif arguments.commit == LATEST.commit:
+        record_release(LATEST)
     else:
-        parser.error(
-            f"add {arguments.commit} to RELEASES in history.py first, which has {', '.join(releases)}"
-        )
+        parser.error(f"add {arguments.commit} to the end of RELEASES in history.py first")
 
 
 if __name__ == "__main__":

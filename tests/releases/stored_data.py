@@ -99,27 +99,20 @@ def record_data(build: Build, directory: Path, archive: Path, *, encrypted: bool
         for number in range(4):
             session.write("PUT /v1/kv/~last", str(number))
             if number == 3:
-                _use_every_feature(session, "snapshot", build.level)
+                _use_every_feature(session, "snapshot")
             build.raftkv("snapshot", "create", *node)
-        _use_every_feature(session, "log", build.level)
+        _use_every_feature(session, "log")
         session.write("PUT /v1/kv/zeros/in-the-log", bytes(5000))
-        if build.level >= 5:
-            program = (
-                "-m",
-                "tests.releases.replicated_objects",
-                cluster.api_url("n1"),
-                str(cluster.token_path),
-            )
-            subprocess.run(build.python(*program), check=True)
+        program = ("tests.releases.replicated_objects", cluster.api_url("n1"), str(cluster.token_path))
+        subprocess.run(build.python("-m", *program), check=True)
 
         session.check("GET /v1/export")
         session.check("GET /v1/tokens")
-        if build.level >= 4:
-            session.check("GET /v1/roles")
-            session.check("GET /v1/leases")
-            session.write("DELETE /v1/history?before=3")
-            session.check("GET /v1/kv/zeros/0?format=json&revision=2")
-            session.check("GET /v1/history?prefix=&previous=true&limit=1000")
+        session.check("GET /v1/roles")
+        session.check("GET /v1/leases")
+        session.write("DELETE /v1/history?before=3")
+        session.check("GET /v1/kv/zeros/0?format=json&revision=2")
+        session.check("GET /v1/history?prefix=&previous=true&limit=1000")
         expected = [{**check, "response": session.send(**check)} for check in session.checks]
         assert not [item for item in expected if item["response"]["status"] in (404, 405)]
         assert {item["request"] for item in expected if item["response"]["status"] == 400} <= {SIGN_IN}
@@ -149,7 +142,7 @@ def archive_cluster(cluster: MixedCluster, archive: Path) -> None:
             tar.add(path, path.name)
 
 
-def _use_every_feature(session: Session, prefix: str, level: int) -> None:
+def _use_every_feature(session: Session, prefix: str) -> None:
     key = f"/v1/kv/{prefix}"
     session.write(f"PUT {key}/text", "first", {"Content-Type": "text/plain"})
     session.write(f"PUT {key}/text", "second", {"Content-Type": "text/x-second; charset=utf-8"})
@@ -182,14 +175,12 @@ def _use_every_feature(session: Session, prefix: str, level: int) -> None:
     session.check("GET /v1/kv/~last?format=json", None, owner)
     session.check("GET /v1/kv/zeros/0", None, owner)
     session.write_once(f"POST {key}/counter?op=incr", None, {**owner, "Idempotency-Key": f"own-{prefix}"})
-    if level >= 4:
-        _use_level_4(session, prefix)
-    if level >= 5:
-        _use_users(session, prefix)
-        _use_etcd_keys_and_leases(session, prefix)
+    _use_leases_locks_and_roles(session, prefix)
+    _use_users(session, prefix)
+    _use_etcd_keys_and_leases(session, prefix)
 
 
-def _use_level_4(session: Session, prefix: str) -> None:
+def _use_leases_locks_and_roles(session: Session, prefix: str) -> None:
     not_utf_8 = quote(b64encode(prefix.encode() + b"\xff"), safe="")
     session.write(f"PUT /v1/kv?key_base64={not_utf_8}", "bytes")
     session.write(f"PUT /v1/kv/{prefix}/expiring?ttl={DAY_S}", "ttl")

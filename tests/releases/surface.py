@@ -1,8 +1,8 @@
 """The public surface of a build, as a JSON document. `comparison.py` has the rules for comparing two.
 
 `python -m tests.releases.surface ROOT` prints the surface of the build in ROOT, whose nodes are running at
-RAFTKV_ENDPOINTS. The same code must work for every release, so it uses only the `raftkv` command, the public
-packages, HTTP and the files of the chart.
+RAFTKV_ENDPOINTS. The same code must work for the latest release, so it uses only the `raftkv` command, the
+public packages, HTTP and the files of the chart.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ snapshot list -o json
 snapshot list --from $STORE -o json
 snapshot inspect latest -o json
 snapshot inspect latest --from $STORE -o json
-snapshot verify latest --from $STORE
+backup verify latest --from $STORE
 snapshot prune --keep 1
-snapshot prune --keep 1 --age-seconds 3600 --from $STORE
+snapshot prune --keep 1 --from $STORE
 backup status --store $STORE -o json
 status -o json
 top --once --interval 0.2 -o json
@@ -111,7 +111,7 @@ def collect(root: Path) -> dict[str, Any]:
         },
         "metrics": _metrics(root),
         "client": {name: _signature(getattr(raftkv.client, name)) for name in raftkv.client.__all__},
-        "embedding": embedding() if (root / "raftkv/embedded").exists() else None,
+        "embedding": embedding(),
         "chart": _accepted(json.loads((root / "helm/raftkv/values.schema.json").read_text()))
         | {"requires": None},  # The chart's defaults supply whatever its schema requires.
     }
@@ -183,8 +183,6 @@ def _run_scenario() -> Iterator[tuple[str, Any]]:
     for line in SCENARIO.strip().splitlines():
         words = shlex.split(Template(line).substitute(variables))
         result = CliRunner().invoke(cli, words, STDIN, obj=0o022, catch_exceptions=False)
-        if re.search(r"No such (command|option)", result.stderr) and "--no-such-flag" not in words:
-            continue  # This release does not have it yet.
         documents = _documents(result.stdout)
         if line.startswith("token create"):
             variables["ID"] = documents[0]["id"]
@@ -302,7 +300,7 @@ def _operation(operation: dict[str, Any], document: dict[str, Any]) -> dict[str,
 
 
 def _stated_default(parameter: dict[str, Any]) -> object:
-    """Since 0.4.0 it is in the description, because client generators mishandle a schema's default."""
+    """It is in the description, because client generators mishandle a schema's default."""
     stated = re.search(r"The default is `(.*?)`", parameter.get("description", ""))
     default = stated[1] if stated else parameter["schema"].get("default")
     return None if default is False else default
@@ -362,7 +360,7 @@ def _facts(
 
 
 def embedding() -> dict[str, Any]:
-    """Describes `raftkv.embedded` and `raftkv.objects`, which exist since 0.2.0."""
+    """Describes `raftkv.embedded` and `raftkv.objects`."""
     embedded, objects = map(importlib.import_module, ("raftkv.embedded", "raftkv.objects"))
     names = {
         name: _signature(getattr(module, name)) for module in (embedded, objects) for name in module.__all__

@@ -6,33 +6,32 @@ import subprocess
 
 import pytest
 
-from tests.releases.history import RELEASES, ROOT, TODAY, Build, checkout, source_of
+from tests.releases.history import LATEST, ROOT, TODAY, checkout, source_of
 
-PROGRAM = "tests/releases/random_log.py"
-# The fields of the state that the last release lacks, as they must remain. A new release empties this.
-NEW_FIELDS = ", epochs=()"
+pytestmark = pytest.mark.needs("git history")
 
-
-@pytest.mark.needs("git history")
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 400), marks=pytest.mark.soak)], ids=str)
-def test_a_random_log_has_the_same_effect_as_in_the_last_release(seeds: range) -> None:
-    def transcript(build: Build, program: str) -> list[str]:
-        command = build.python("-c", program, str(seeds.start), str(seeds.stop))
-        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
-
-    expected = transcript(checkout(RELEASES[-1]), source_of(RELEASES[-1], PROGRAM))
-    assert len(expected) > 100 * len(seeds)
-    for ours, theirs in zip(transcript(TODAY, (ROOT / PROGRAM).read_text()), expected, strict=True):
-        assert ours.replace(NEW_FIELDS, "") == theirs
+# The fields of the state that the latest release lacks, as they must remain. A new release empties this.
+NEW_FIELDS = ""
 
 
-@pytest.mark.needs("git history")
-def test_queue_commands_have_the_same_effect_as_in_the_last_release() -> None:
-    program = (ROOT / "tests/releases/random_queues.py").read_text()
+def same_transcript(program: str, *arguments: str) -> str:
+    """Returns what the program prints. It uses internals, so each build runs its own copy."""
+    path = f"tests/releases/{program}"
     actual, expected = (
-        subprocess.check_output(build.python("-c", program), text=True)
-        for build in (TODAY, checkout(RELEASES[-1]))
+        subprocess.check_output(build.python("-c", source, *arguments), text=True)
+        for build, source in ((TODAY, (ROOT / path).read_text()), (checkout(LATEST), source_of(LATEST, path)))
     )
-    assert all(f"state='{state}'" in expected for state in ("completed", "ready", "delayed", "dead"))
     for ours, theirs in zip(actual.splitlines(), expected.splitlines(), strict=True):
         assert ours.replace(NEW_FIELDS, "") == theirs
+    return expected
+
+
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 400), marks=pytest.mark.soak)], ids=str)
+def test_a_random_log_has_the_same_effect_as_in_the_last_release(seeds: range) -> None:
+    transcript = same_transcript("random_log.py", str(seeds.start), str(seeds.stop))
+    assert transcript.count("\n") > 100 * len(seeds)
+
+
+def test_queue_commands_have_the_same_effect_as_in_the_last_release() -> None:
+    transcript = same_transcript("random_queues.py")
+    assert all(f"state='{state}'" in transcript for state in ("completed", "ready", "delayed", "dead"))

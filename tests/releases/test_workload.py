@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.client import SyncClient
 from tests.releases.comparison import assert_compatible
-from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, checkout
+from tests.releases.history import LATEST, TODAY, Build, MixedCluster, checkout
 from tests.releases.workload import commands, etcd, library, metrics, rest, situations, sweeps
 from tests.support.waiting import HANG_S, wait_settled
 
@@ -132,7 +132,7 @@ def run_program(
 
 @pytest.fixture(scope="module")
 def observed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
-    builds = checkout(RELEASES[-1]), TODAY
+    builds = checkout(LATEST), TODAY
     return [run_workload(build, tmp_path_factory.mktemp("workload")) for build in builds]
 
 

@@ -6,9 +6,9 @@ import json
 import re
 from collections.abc import Iterator
 
-from tests.releases.history import RELEASES
+from tests.releases.history import LATEST
 
-SURFACE = json.loads((RELEASES[-1].golden / "surface.json").read_text())
+SURFACE = json.loads((LATEST.golden / "surface.json").read_text())
 ROUTES = {route: operation for route, operation in SURFACE["openapi"].items() if operation}  # without HEAD
 # A token for each built-in role. They may touch no key that the requests name.
 ROLES = {"READER": "read", "WRITER": "write", "ADMIN": "admin"}
