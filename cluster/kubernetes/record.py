@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.kubernetes.kubectl import Conflict, Kubectl, Object
-from cluster.kubernetes.plan import Progress, RecoveryError, Rejected
+from cluster.kubernetes.plan import RecoveryError, RecoveryProgress, Rejected
 from cluster.kubernetes.workload import Workload
 
 
@@ -57,15 +57,15 @@ class ProgressRecord:
             raise RecoveryError(f"the StatefulSet was changed during the recovery. {workload.suspend_advice}")
 
 
-def _progress_in(objects: Sequence[Object]) -> tuple[Progress, str]:
+def _progress_in(objects: Sequence[Object]) -> tuple[RecoveryProgress, str]:
     """Also returns the version of the ConfigMap, or "" if there is none."""
     for each in objects:
         if each["kind"] == "ConfigMap":
             try:
                 version = each["metadata"]["resourceVersion"]
-                return msgspec.json.decode(each["data"]["progress"], type=Progress), version
+                return msgspec.json.decode(each["data"]["progress"], type=RecoveryProgress), version
             except (KeyError, msgspec.DecodeError):
                 raise Rejected(
                     f"the ConfigMap {each['metadata']['name']} is not a progress record: rename it"
                 ) from None
-    return Progress(), ""
+    return RecoveryProgress(), ""

@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 
 from cluster.kubernetes.kubectl import Object
-from cluster.kubernetes.plan import Progress, RecoveryPlan, Rejected
+from cluster.kubernetes.plan import RecoveryPlan, RecoveryProgress, Rejected
 
 HELPER_SECONDS_MAX = 24 * 3600  # The helpers of a command that was killed end after this long.
 DRILL_MEMORY_FACTOR = 2  # A drill runs a node beside the state that it has read.
@@ -123,7 +123,7 @@ class Workload:
     def is_helper(self, pod: Object) -> bool:
         return bool(pod["metadata"].get("labels", {}).get("raftkv/recovery-of") == self.name)
 
-    def progress_manifest(self, progress: Progress, version: str) -> Object:
+    def progress_manifest(self, progress: RecoveryProgress, version: str) -> Object:
         """The pods read `join` as `--join`, so empty volumes bootstrap no cluster during a recovery."""
         data = {"progress": msgspec.json.encode(progress).decode()}
         data |= {} if progress.stage == "finished" else {"join": "true"}

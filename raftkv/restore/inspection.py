@@ -8,7 +8,7 @@ from raftkv.backup.buckets.bucket import RECORD, layers_of
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.markers import load_move
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.reading.survey import Survey
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.reading.timeline import Timeline
@@ -109,7 +109,7 @@ def _examine(
     is_mirror_empty: bool,
 ) -> Current:
     """Whatever would stop a strict restore, or cause a warning there, is a doubt."""
-    backup, doubts, warnings = History(store, cluster), list[str](), list[str]()
+    backup, doubts, warnings = BackupHistory(store, cluster), list[str](), list[str]()
     if (membership := backup.last_membership()) is None:
         return Current(cluster)
     if mirror_url and is_mirror_empty and membership.copies:

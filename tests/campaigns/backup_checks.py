@@ -35,7 +35,7 @@ from raftkv.backup.layout.ranges import Clock
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.repair import check
 from raftkv.backup.tiered.copying import read_pieces
 from raftkv.backup.tiered.objects import Objects
@@ -172,7 +172,7 @@ class Past:
 
     def is_sound(self, target: Target) -> bool:
         try:
-            machine = History(self.store, CLUSTER).state(target).machine
+            machine = BackupHistory(self.store, CLUSTER).state(target).machine
             data = {
                 item.key: b"".join(read_pieces(self.objects, item.reference))
                 if item.reference

@@ -9,7 +9,7 @@ import helm_python
 import kubernetes_validate
 import pytest
 
-from cluster.kubernetes.plan import Progress
+from cluster.kubernetes.plan import RecoveryProgress
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Workload
 from tests.chart.rendering import container, objects, one, pod_of
@@ -53,7 +53,7 @@ def start(tmp_path):
         if cluster is None:
             (tmp_path / "node/identity.json").unlink()
         (init,) = pod_of(manifests)["spec"]["initContainers"]
-        record = workload_of(manifests).progress_manifest(Progress(stage=stage), "")
+        record = workload_of(manifests).progress_manifest(RecoveryProgress(stage=stage), "")
         for variable in init["env"]:
             source = variable.get("valueFrom", {}).get("configMapKeyRef", {})
             if source.get("name") == record["metadata"]["name"]:

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
-from raftkv.backup.reading.recovery import History
+from raftkv.backup.reading.recovery import BackupHistory
 from raftkv.restore.restore import open_store
 from tests.cluster.advice import operating
 from tests.support.waiting import wait_until
@@ -73,7 +73,7 @@ def test_a_download_after_a_rollback_says_how_to_keep_the_later_tokens(tmp_path:
         def download(directory: str, *flags: str) -> tuple[set[str], bool]:
             output = operator.run("backup", "download", "latest", tmp_path / directory, *flags)
             with open_store((tmp_path / directory).as_uri(), ()) as copies:
-                tokens = History(copies, client.status()["cluster_id"], print).newest_tokens()
+                tokens = BackupHistory(copies, client.status()["cluster_id"], print).newest_tokens()
             return {token.name for token in tokens} - {"bootstrap"}, "--from into a new directory" in output
 
         for name in ("kept", "revoked"):

@@ -24,7 +24,7 @@ from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading.recovery import History, Target, recover
+from raftkv.backup.reading.recovery import BackupHistory, Target, recover
 from raftkv.backup.tiered.copying import read_pieces
 from raftkv.backup.tiered.objects import Objects
 from raftkv.client import ClientError, SyncClient
@@ -100,7 +100,7 @@ def test_a_cluster_moves_from_a_directory_to_ceph_to_s3_and_back(
         site.raftkv("backup", "create")
         check_restorable(site, site.url("back"), site.writes[0][0])
         with site.bucket("back") as bucket:
-            history = History(BackupStore(bucket), site.status("n1")["cluster_id"])
+            history = BackupHistory(BackupStore(bucket), site.status("n1")["cluster_id"])
             objects, expected = Objects(bucket, history.cluster), {}
             for revision, key, value in sorted(site.writes):
                 expected[key.encode()] = value

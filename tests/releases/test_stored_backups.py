@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.repair.check import Check
 from raftkv.config.secrets import read_backup_keys
 from raftkv.restore.restore import open_store
@@ -23,7 +23,7 @@ def test_every_offered_moment_is_sound(archive: Path, tmp_path: Path, monkeypatc
         assert status["restorable"]
         assert not any(status[loss] for loss in ("damaged", "lost_entries", "lost_values", "lost_end"))
         with open_store(str(directory), read_backup_keys(None, os.environ)[0]) as store:
-            check, history = Check(store), History(store, status["cluster"])
+            check, history = Check(store), BackupHistory(store, status["cluster"])
             for snapshot in status["bytes_of"]:
                 check.snapshot(history.cluster, snapshot)
             assert all(history.accepts(each.time_ms) for each in history.listed_points() if each.time_ms)

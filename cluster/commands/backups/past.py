@@ -41,7 +41,7 @@ from cluster.commands.output import (
 from raftkv.api.wire.responses import encode_json, envelope
 from raftkv.backup.reading.changes import Changed, Changes
 from raftkv.backup.reading.moments import NotRestorable, text_of
-from raftkv.backup.reading.recovery import History, Recovered, Target, choose_cluster, read_history
+from raftkv.backup.reading.recovery import BackupHistory, Recovered, Target, choose_cluster, read_history
 from raftkv.backup.reading.replay import Reporter
 from raftkv.backup.tiered.objects import Objects
 from raftkv.client.encoding import key_text
@@ -54,7 +54,7 @@ def _bar() -> ProgressBar:
     return ProgressBar(lambda text: click.echo(escaped(text), err=True))
 
 
-def _report_backup_age(history: History, target: Target, report: Reporter) -> None:
+def _report_backup_age(history: BackupHistory, target: Target, report: Reporter) -> None:
     """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
     if is_newest(target) and history.as_of_ms:
         report(f"the backup store has writes up to {text_of(history.last_time_ms)}")
@@ -140,7 +140,7 @@ def diff(
     """
     url, running_cluster = locate_store(store_options)
 
-    def read(history: History) -> Iterator[Difference]:
+    def read(history: BackupHistory) -> Iterator[Difference]:
         _report_backup_age(history, end, bar.report)
         before = history.state(begin)
         # This view is taken first, because the later state is built on top of `before`.
@@ -212,7 +212,7 @@ def changes(
     location = locate_store(store_options)
     url, target = location.url, location.complete(target)
 
-    def read(history: History) -> _Found:
+    def read(history: BackupHistory) -> _Found:
         _report_backup_age(history, target, bar.report)
         found = _search(history, keys, target, count, deletes=deletes)
         for change in found.revisions:
@@ -250,7 +250,7 @@ class _Found(NamedTuple):
     why_fewer: str | None  # why there are fewer than were requested, or None if there are enough
 
 
-def _search(history: History, keys: Keys, target: Target, count: int, *, deletes: bool) -> _Found:
+def _search(history: BackupHistory, keys: Keys, target: Target, count: int, *, deletes: bool) -> _Found:
     """Searches backwards from `target` for up to `count` revisions that changed the keys."""
     changes = Changes(keys.start, keys.end, count, deletes=deletes)
     # Each step of the search replays an older part of the log, whose matches `changes` collects.

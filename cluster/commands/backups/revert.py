@@ -23,7 +23,7 @@ from cluster.commands.keys.reverting import BulkChange, current_items, revert_op
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.writing import is_large
 from cluster.commands.output import output_option
-from cluster.commands.progress import Progress
+from cluster.commands.progress import ProgressCounter
 from cluster.commands.wording import WARNING_PREFIX
 from raftkv.backup.layout.lineage import original_of
 from raftkv.backup.reading.recovery import Target
@@ -105,7 +105,7 @@ async def _find_lost_values(request: BulkChange, backup: Backup) -> list[Differe
     lost = []
     large = filter(is_large, backup.items(request.keys.start, request.keys.end))
     async with request.connect() as client:
-        with Progress("read", "large values") as progress:
+        with ProgressCounter("read", "large values") as progress:
             for count, item in enumerate(large):
                 progress.show(count)
                 try:

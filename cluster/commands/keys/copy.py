@@ -20,7 +20,7 @@ from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
 from cluster.commands.output import escaped, output_option, print_done
-from cluster.commands.progress import Progress
+from cluster.commands.progress import ProgressCounter
 from raftkv.client import ClientError, Copied, NotFound, PreconditionFailed, SyncClient
 from raftkv.client.copying import Existing
 from raftkv.system.phrases import counted
@@ -220,7 +220,7 @@ class _Report:
     def __init__(self, verb: str, *, lists_keys: bool) -> None:
         self._verb = verb
         self._lists_keys = lists_keys
-        self._progress = Progress("check", "keys")
+        self._progress = ProgressCounter("check", "keys")
         self._checked = self._overwritten = 0
         self._is_writing = False
         self.completed: list[str] = []  # With --into, each source is a separate operation.
@@ -260,5 +260,5 @@ class _Report:
                 f"raftkv: this {self._verb} doesn't fit into one transaction, so it is not atomic. If it is "
                 "interrupted, run it again to finish"
             )
-            self._progress = Progress(self._verb, f"of {counted(total, 'key')}")
+            self._progress = ProgressCounter(self._verb, f"of {counted(total, 'key')}")
         self._progress.show(done)

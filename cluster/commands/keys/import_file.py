@@ -32,7 +32,7 @@ from cluster.commands.keys.interrupts import check_interrupt, deferring_interrup
 from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import put_file, read_limits
 from cluster.commands.output import escaped, print_json
-from cluster.commands.progress import Progress
+from cluster.commands.progress import ProgressCounter
 from cluster.commands.wording import WARNING_PREFIX
 from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.client import (
@@ -90,7 +90,7 @@ class FileImport:
         # A prefix such as "app/" or "user:" ends with a separator.
         self._warns_of_prefix = options.prefix[-1:].isalnum()
         self._counts = Counts()
-        self._progress = Progress("import")
+        self._progress = ProgressCounter("import")
 
     def run(self) -> int:
         started_at = time.monotonic()

@@ -32,7 +32,7 @@ from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits, write_plan
 from cluster.commands.output import escaped, print_done
-from cluster.commands.progress import BLOCK_BYTES, Progress
+from cluster.commands.progress import BLOCK_BYTES, ProgressCounter
 from cluster.commands.wording import warn
 from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.api.wire.headers import media_type
@@ -61,7 +61,7 @@ def import_and_prune(
     started_at = time.monotonic()
     try:
         with exit_on_error(), _without_garbage_collection():
-            checks = InputChecks(Progress("import"), options, prunes=True)
+            checks = InputChecks(ProgressCounter("import"), options, prunes=True)
             source = read(checks.warn)
             if source.description:
                 click.echo(escaped(f"raftkv: reading {name} as {source.description}"), err=True)
@@ -122,7 +122,7 @@ class _Prune:
     def run(self, undo: UndoReport, started_at: float) -> int:
         """Prints the result, and returns the exit code. Raises ClientError."""
         plan, changes, unchanged = self._plan()
-        outcome = Outcome(undo, progress=Progress("import", "keys"))
+        outcome = Outcome(undo, progress=ProgressCounter("import", "keys"))
         self._request.preview(plan, self)
         self._check_deletions(plan, changes)
         if self._request.confirm(plan, self):

@@ -31,7 +31,7 @@ from cluster.commands.keys.selection import Keys, readable_parts, selection_argu
 from cluster.commands.keys.undo import plan_undo
 from cluster.commands.keys.undo_command import Moves, Revisions, backup_advice, revert_command
 from cluster.commands.output import output_option, shell_command
-from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
+from cluster.commands.progress import BLOCK_BYTES, ProgressCounter, copy_value
 from cluster.commands.wording import warn
 from raftkv.client import ClientError, Compacted, SyncClient
 from raftkv.client.encoding import key_text
@@ -191,7 +191,7 @@ class _History:
 
     def load(self, keys: Keys) -> int:
         """Saves the items that existed at the revision, and returns their number."""
-        with Progress("read", "keys") as progress:
+        with ProgressCounter("read", "keys") as progress:
             for listed in self._client.list(**keys.bounds, revision=self._revision):
                 self._loaded.append(self.save(from_client_item(listed)).key)
                 progress.show(len(self._loaded))

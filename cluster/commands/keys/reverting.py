@@ -22,7 +22,7 @@ from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import Moves, suggesting_undo
 from cluster.commands.keys.writing import Outcome, Values, check_capacity, write_plan
 from cluster.commands.output import escaped, print_done
-from cluster.commands.progress import Progress
+from cluster.commands.progress import ProgressCounter
 from raftkv.client import Client, ClientError, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.errors import ValueLost, without_credentials
@@ -148,7 +148,7 @@ async def _compare(
     plan = RevertPlan(only_missing)
     start = keys.start  # All keys before it have been compared.
     page: list[Item] = []
-    with Progress("compare", "keys") as progress:
+    with ProgressCounter("compare", "keys") as progress:
         async with connect() as client:
             count = 0
             async for item in current_items(client, keys):

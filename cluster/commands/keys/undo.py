@@ -20,7 +20,7 @@ import click
 from cluster.backups.comparison import Difference, RevertPlan, from_client_item, same_content, with_digest
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import Moves, Revisions
-from cluster.commands.progress import Progress
+from cluster.commands.progress import ProgressCounter
 from cluster.commands.wording import warn
 from raftkv.client import BadRequest, Change, Client, NotFound
 from raftkv.client.claims import is_claim
@@ -145,7 +145,7 @@ async def _written_keys(
             f"revision {revisions.last} does not exist yet: the current revision is {current}"
         )
     written: dict[str, _WrittenKey] = {}
-    with Progress("read", "keys") as progress:
+    with ProgressCounter("read", "keys") as progress:
         async for change in replay(client, keys, revisions.first, current):
             is_undone = change.revision in revisions
             if is_undone and change.key not in written:

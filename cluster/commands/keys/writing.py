@@ -27,7 +27,7 @@ from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
 from cluster.commands.failures import describe
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.output import escaped
-from cluster.commands.progress import Progress, upload_progress
+from cluster.commands.progress import ProgressCounter, upload_progress
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
 from raftkv.client.copy_steps import has_revision
 from raftkv.client.encoding import key_bytes, key_text
@@ -69,7 +69,7 @@ class Outcome:
     skipped: int = 0  # They changed after the plan was made.
     rejected: int = 0  # The cluster rejected them, or the backup store has lost their values.
     is_atomic: bool = True
-    progress: Progress = field(default_factory=lambda: Progress("revert", "keys"))
+    progress: ProgressCounter = field(default_factory=lambda: ProgressCounter("revert", "keys"))
 
     @property
     def exit_code(self) -> int:

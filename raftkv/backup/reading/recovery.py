@@ -7,7 +7,7 @@ state machine replays the log, one command at a time, so that a restore can stop
 entry. An alternative that an error names has itself been restored, so the advice is known to work.
 
 `recover` takes the access tokens from the latest state in the store, so that revoked ones stay revoked
-(`tokens.py`). `History.state` keeps those of the restore point.
+(`tokens.py`). `BackupHistory.state` keeps those of the restore point.
 
 A *state* is the cluster's data at one log index, and a restore turns one into a cluster with a new id. One
 store may hold the backups of many clusters, and `survey.py` says which of them is current.
@@ -24,7 +24,7 @@ from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.changes import Changes
 from raftkv.backup.reading.moments import AmbiguousTime, NotRestorable, RestorePoint, text_of
-from raftkv.backup.reading.replay import Base, Progress, Replay, Replayer, Reporter
+from raftkv.backup.reading.replay import Base, Replay, Replayer, Reporter, StepProgress
 from raftkv.backup.reading.survey import Survey
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.reading.timeline import Timeline
@@ -35,7 +35,6 @@ from raftkv.kv.tokens import TokenTable
 from raftkv.levels import FIRST_LEVEL
 from raftkv.model import Member
 from raftkv.storage.snapshot.codec import Manifest, time_of
-from raftkv.storage.snapshot.conversion import omitted_from
 
 LATEST: Final = "latest"
 READS_MAX: Final = 3  # attempts, in case retention removes data while it is being read
@@ -90,16 +89,16 @@ def recover(
     store: BackupStore,
     target: Target,
     report: Reporter = lambda _: None,
-    progress: Progress = lambda *_: None,
+    progress: StepProgress = lambda *_: None,
     on_unreadable: Callable[[tuple[str, int]], None] = lambda _: None,
     *,
     new_cluster: str = "",
 ) -> Recovered:
     """`on_unreadable` gets the cluster and the index of each snapshot or entry that could not be read. Raises
     NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
-    damage: list[str] = []  # from all attempts, each of which has a new History
+    damage: list[str] = []  # from all attempts, each of which has a new BackupHistory
 
-    def attempt(history: History) -> Recovered:
+    def attempt(history: BackupHistory) -> Recovered:
         try:
             return history.recover(target)
         finally:
@@ -114,9 +113,9 @@ def recover(
 def read_history(
     store: BackupStore,
     cluster: str,
-    read: Callable[[History], _Result],
+    read: Callable[[BackupHistory], _Result],
     report: Reporter = lambda _: None,
-    progress: Progress = lambda *_: None,
+    progress: StepProgress = lambda *_: None,
     *,
     new_cluster: str = "",
 ) -> _Result:
@@ -126,7 +125,7 @@ def read_history(
     cluster = choose_cluster(store, cluster, only_reads=True)
     warn_if_superseded(store, cluster, report, new_cluster)
     for retries_left in reversed(range(READS_MAX)):
-        history = History(store, cluster, report, progress)
+        history = BackupHistory(store, cluster, report, progress)
         try:
             return read(history)
         except (NotRestorable, SnapshotDamaged, SnapshotMissing):
@@ -209,7 +208,7 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter, new_c
                 )
 
 
-class History(Timeline):
+class BackupHistory(Timeline):
     """Restores any state in one cluster's backups. `report` gets remarks and warnings for the operator."""
 
     def __init__(
@@ -217,7 +216,7 @@ class History(Timeline):
         store: BackupStore,
         cluster: str,
         report: Reporter = lambda _: None,
-        progress: Progress = lambda *_: None,
+        progress: StepProgress = lambda *_: None,
     ) -> None:
         super().__init__(store, cluster)
         self._report = report
@@ -230,7 +229,7 @@ class History(Timeline):
         if staleness := staleness_of(self):
             self._report(f"WARNING: the newest snapshot may be stale: {staleness}")
         recovered = self.state(target)
-        if recovered.snapshot is not None and (omitted := omitted_from(recovered.snapshot)):
+        if recovered.snapshot is not None and (omitted := " or ".join(recovered.snapshot.omitted)):
             self._report(f"WARNING: an older raftkv command saved this backup, without any {omitted}")
         machine, tokens_index = recovered.machine, target.tokens_index or self.last_index
         tokens = tokens_at(
@@ -322,7 +321,7 @@ class History(Timeline):
         for cluster in related:
             with suppress(RaftkvError):
                 if cluster in stored:
-                    History(self.store, cluster)._check_restorable(target)
+                    BackupHistory(self.store, cluster)._check_restorable(target)
                     relation = "successor" if is_later else "predecessor"
                     return f". Its {relation} has that state: pass --cluster {cluster}"
         if elsewhere := [cluster for cluster in related if cluster not in stored]:

@@ -33,7 +33,7 @@ from raftkv.system.units import readable_size
 
 Reporter = Callable[[str], None]
 OnDamage = Callable[[str], None]  # gets what is wrong with each snapshot that is skipped
-Progress = Callable[[str, int, int], None]  # (current step, amount done, total)
+StepProgress = Callable[[str, int, int], None]  # (current step, amount done, total)
 
 
 class _Choice(NamedTuple):
@@ -55,7 +55,7 @@ class Replayer:
         self,
         timeline: Timeline,
         report: Reporter,
-        progress: Progress,
+        progress: StepProgress,
         *,
         on_damage: OnDamage,
         earlier: Base | None = None,

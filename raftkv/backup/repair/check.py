@@ -30,7 +30,7 @@ from raftkv.backup.layout.markers import report_suspects
 from raftkv.backup.layout.snapshots import PublishedSnapshots, read_object_table
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Recovered, Target, recover
-from raftkv.backup.reading.replay import Progress, Reporter
+from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.backups import StoredBackups
 from raftkv.backup.tiered.copying import (
@@ -72,7 +72,7 @@ class Check:
 
     store: BackupStore
     report: Reporter = lambda _: None
-    progress: Progress = lambda *_: None
+    progress: StepProgress = lambda *_: None
     on_lost_key: Callable[[Key], None] | None = None
     threads: int = THREADS
 

@@ -33,7 +33,6 @@ from raftkv.backup.comparison import StoreContents, check_history
 from raftkv.backup.layout import markers
 from raftkv.backup.layout.markers import Loss, MoveRecord, successor_of
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.older.votes import Votes
 from raftkv.backup.repair.jobs import Job, Member, find_users, used_by_keys
 from raftkv.backup.repair.replica import Pass, Replica
 from raftkv.backup.shipping.backup import Backup
@@ -42,6 +41,7 @@ from raftkv.backup.tiered.copying import has_any_of
 from raftkv.backup.tiered.garbage import scan_objects
 from raftkv.backup.tiered.objects import clusters_with_values
 from raftkv.backup.tiered.store import ValueStore
+from raftkv.backup.votes import Votes
 from raftkv.errors import StoreUnavailable
 from raftkv.model import Membership, StoreIdentity, StoreList
 

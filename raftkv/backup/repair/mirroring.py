@@ -21,7 +21,7 @@ from raftkv.backup.layout.markers import clear_superseded, identify_mirror
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import OTHER_HISTORY
 from raftkv.backup.repair.jobs import Job, Member
-from raftkv.backup.repair.replica import Outcome, Pass, Replica
+from raftkv.backup.repair.replica import Pass, PassOutcome, Replica
 from raftkv.backup.status import MirrorStatus
 from raftkv.backup.tiered.store import ValueStore
 from raftkv.errors import StoreUnavailable
@@ -159,7 +159,7 @@ class Mirroring:
             self._state = _State.UNCONFIRMED
         return known
 
-    async def _catch_up(self, known: _Known, compared: Comparison, sources: list[BackupStore]) -> Outcome:
+    async def _catch_up(self, known: _Known, compared: Comparison, sources: list[BackupStore]) -> PassOutcome:
         """Runs a pass, and prunes the mirror. A full mirror is pruned all the same."""
         keep, now_log_ms = self._values.retention.agreed, self._member.log_time_ms()
         prune = partial(self._prune, known, compared, keep, now_log_ms)

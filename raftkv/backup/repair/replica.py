@@ -80,7 +80,7 @@ class Pass:
 
 
 @dataclass(slots=True)
-class Outcome:
+class PassOutcome:
     """What a pass has done. Value objects are given by their numbers."""
 
     catalogue: Catalogue  # The catalogue after the pass, including its record of damage.
@@ -96,7 +96,7 @@ class _Work:
     """What one pass has to do, and what it has found so far."""
 
     settings: Pass
-    outcome: Outcome
+    outcome: PassOutcome
     due: DueBatch
     sources: list[Objects]
     backup_sources: Callable[[], Sequence[BackupStore]]
@@ -165,7 +165,7 @@ class Replica:
             raise StoreFenced(f"the cluster has yet to record that backups to {self.store.url} resume")
         return compared
 
-    async def run(self, settings: Pass) -> Outcome:
+    async def run(self, settings: Pass) -> PassOutcome:
         call, compared = self._job.call, settings.compared
         own = await call(self.backups.snapshots.catalogue) if compared is None else compared.copy.catalogue
         # The inventory is taken later than the catalogue, so it has every object that the backups refer to.
@@ -204,7 +204,7 @@ class Replica:
         )
         source_type = _OptionalSource if settings.is_primary else Objects
         sources = [source_type(each.guarded, self._cluster) for each in settings.sources]
-        work = _Work(settings, Outcome(own), due, sources, cache(settings.backup_sources), damage=damage)
+        work = _Work(settings, PassOutcome(own), due, sources, cache(settings.backup_sources), damage=damage)
 
         work.verified = ({*settings.suspects, *due.numbers, *self._damaged} & sizes.keys()) - damage.keys()
         for number, size in sizes.items():

@@ -22,7 +22,7 @@ from typing import Final
 
 from raftkv.backup.buckets.timeouts import ObjectErrors
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading.replay import Progress
+from raftkv.backup.reading.replay import StepProgress
 from raftkv.backup.tiered.objects import PART_BYTES, Objects, parts_in
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
 from raftkv.kv import record
@@ -113,7 +113,7 @@ def copy_values(
     machine: Machine,
     source: Objects,
     target: Objects,
-    progress: Progress,
+    progress: StepProgress,
     sizes: dict[int, int] | None = None,
     threads: int = THREADS,
 ) -> Lost:
@@ -137,7 +137,7 @@ def copy_values(
 def verify_values(
     machine: Machine,
     source: Objects,
-    progress: Progress = lambda *_: None,
+    progress: StepProgress = lambda *_: None,
     threads: int = THREADS,
     sizes: dict[int, int] | None = None,
 ) -> Lost:

@@ -10,12 +10,11 @@ complete, or it doesn't exist.
 
 **Where to start.**
 
-    codec.py       the format of chunks and of the manifest; `older_formats.py` is for older releases
+    codec.py       the format of chunks and of the manifest
     store.py       `SnapshotWriter`, and the interfaces for reading and writing snapshots
     directory.py   the directory in which a node keeps its snapshots
     encrypted.py   encrypts the files of that directory
     loader.py      verifies a snapshot, and loads it into a state machine
-    conversion.py  recognizes a download that lacks sections
     replay_cost.py when an early snapshot is worth it, to shorten a restart
 
 `raft/snapshots/` decides when to take one, and brings it to followers that are far behind.

@@ -21,7 +21,9 @@ chunk only once. A reader accepts any chunk boundaries.
 Sections are in the order of their numbers. A recently written record belongs to two of them: the items (the
 current keys and values) and the revision history. Format 6 stores such a *shared* record only in the history.
 Formats 7 and 8 add the optional sections for quotas and for long-lived idempotency keys, and are written only
-if those have records. `older_formats.py` lists the earlier formats.
+if those have records. Format 5 stores a shared record in both sections (`kv/history/format_5.py`), and is
+written if there is no history or it disagrees with the items. Formats 1 to 4 have fewer sections and fields,
+and are only read.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `format` and their `cutting` (the version of the rule for chunk
@@ -55,8 +57,9 @@ from raftkv.kv import machine
 from raftkv.kv.image import OPTIONAL_SECTIONS, Layout, MachineState, Page, Section
 from raftkv.levels import WITH_EPOCHS, WITH_LONG_LIVED_KEYS, WITH_QUOTAS
 from raftkv.model import Epoch, Membership, epoch_at
-from raftkv.storage.snapshot.older_formats import FIRST_FORMAT
 
+FIRST_FORMAT: Final = 1
+FORMAT_WITH_REPEATED_RECORDS: Final = 5
 FORMAT_WITH_SHARED_RECORDS: Final = 6
 FORMAT_WITH_QUOTAS: Final = 7
 FORMAT_WITH_LONG_LIVED_KEYS: Final = 8
@@ -66,6 +69,12 @@ _FORMAT_OF_LEVEL: Final = {WITH_QUOTAS: FORMAT_WITH_QUOTAS, WITH_LONG_LIVED_KEYS
 SECTION_FORMATS: Final = {section: _FORMAT_OF_LEVEL[level] for section, level in OPTIONAL_SECTIONS.items()}
 CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
 CUTTING: Final = 2  # the version of the rule for chunk and page boundaries that `chunk_ends` implements
+# Marks a download that a node up to 0.11.0 has converted to a lower format, without the optional sections.
+CUTTING_OF_CONVERSIONS: Final = 0
+_OPTIONAL_CONTENTS: Final = {
+    Section.QUOTAS: "quotas",
+    Section.LONG_LIVED_OUTCOMES: "long-lived idempotency keys",
+}
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average
 PAGE_RECORDS: Final = 250  # the most records in a page; encoding that many takes about 0.1 ms
 PAGE_BYTES: Final = 1 << 20  # a page is closed when its keys and records have reached this
@@ -132,6 +141,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         if not self.epochs:
             return self.epoch
         return epoch_at(self.epochs, index) or (None if len(self.epochs) >= machine.EPOCHS_MAX else "")
+
+    @property
+    def omitted(self) -> list[str]:
+        """If the snapshot is a conversion, what its cluster may have had that its format can't hold."""
+        if self.cutting != CUTTING_OF_CONVERSIONS:
+            return []
+        return [
+            name
+            for section, name in _OPTIONAL_CONTENTS.items()
+            if SECTION_FORMATS[section] > self.format and OPTIONAL_SECTIONS[section] <= self.membership.level
+        ]
 
     @property
     def image_bytes(self) -> int:

@@ -25,10 +25,10 @@ from raftkv.storage.snapshot.codec import (
 )
 from raftkv.storage.snapshot.store import Reader, damaged
 
-Progress = Callable[[int, int], None]  # how many chunks were read, and how many there are
+ChunkProgress = Callable[[int, int], None]  # how many chunks were read, and how many there are
 
 
-def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done, total: None) -> Machine:
+def load_machine(store: Reader, snapshot: str, progress: ChunkProgress = lambda done, total: None) -> Machine:
     """Returns the machine as it was at the snapshot's index. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
     try:
@@ -39,7 +39,7 @@ def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done,
     return machine
 
 
-def verify(store: Reader, snapshot: str, progress: Progress = lambda done, total: None) -> Manifest:
+def verify(store: Reader, snapshot: str, progress: ChunkProgress = lambda done, total: None) -> Manifest:
     """Reads everything, one chunk at a time, and checks the hashes, the order of the records and their
     number. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
@@ -127,7 +127,7 @@ def select_items(store: Reader, manifest: Manifest, is_wanted: Callable[[Record]
 
 
 def read_pages(
-    store: Reader, manifest: Manifest, progress: Progress = lambda done, total: None
+    store: Reader, manifest: Manifest, progress: ChunkProgress = lambda done, total: None
 ) -> Iterator[Page]:
     """Yields the pages in order, and verifies each chunk. Raises SnapshotDamaged. The hash of the whole
     snapshot is checked at the end, so don't use the pages before that."""

@@ -31,6 +31,7 @@ from raftkv.storage.snapshot.codec import (
     CHUNK_AVERAGES_MAX,
     CHUNK_RAW_BYTES,
     CUTTING,
+    FORMAT_WITH_REPEATED_RECORDS,
     FORMAT_WITH_SHARED_RECORDS,
     PAGE_BYTES,
     PAGE_RECORDS,
@@ -43,7 +44,6 @@ from raftkv.storage.snapshot.codec import (
     encode_page,
     snapshot_id,
 )
-from raftkv.storage.snapshot.older_formats import FORMAT_WITH_RENEWALS
 
 _ID_COLLISIONS_MAX = 1_000  # more snapshots of one index within a second mean a stopped clock, or a bug
 
@@ -263,7 +263,7 @@ class SnapshotWriter:
             raw_bytes=sum(chunk.raw_bytes for chunk in self._chunks),
             sha256=self._digest.hexdigest(),
             chunks=tuple(self._chunks),
-            format=FORMAT_WITH_RENEWALS,
+            format=FORMAT_WITH_REPEATED_RECORDS,
             state_hash=self._state.hash.hex(),
             cutting=CUTTING,
             epochs=self._state.epochs or UNSET,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.reading.replay import apply_entry
 from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import RaftkvError
@@ -69,7 +69,7 @@ class HistoryOracle:
     def latest(self, place: Place) -> Machine | None:
         """Restores the latest state, and notes it as an offer. Returns None if the restore is refused."""
         try:
-            machine = History(_store_at(place), self.cluster).state(Target()).machine
+            machine = BackupHistory(_store_at(place), self.cluster).state(Target()).machine
         except RaftkvError:
             return None
         state = _state_of(self.cluster, machine)
@@ -93,7 +93,7 @@ class HistoryOracle:
     def names_other_store(self, place: Place) -> bool:
         """Whether the latest backup there is from a time when the cluster wrote to another store."""
         store = _store_at(place)
-        named = History(store, self.cluster).last_membership().store
+        named = BackupHistory(store, self.cluster).last_membership().store
         return named is not None and named.id != store.id()
 
     def check_offers(self, rng: random.Random) -> None:
@@ -105,7 +105,7 @@ class HistoryOracle:
             if self._is_thinned_out(store, state):
                 continue
             try:
-                machine = History(store, state.cluster).state(Target(to_index=state.index)).machine
+                machine = BackupHistory(store, state.cluster).state(Target(to_index=state.index)).machine
                 for reference in filter(None, map(record.reference, items_of(machine)[1])):
                     Objects(store.bucket, state.cluster).read_values([reference])
             except RaftkvError as error:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from raftkv.backup.buckets.bucket import WrappedBucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.moments import Span
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import RaftkvError, StoreUnavailable, ValueLost
 from raftkv.kv import record
@@ -92,7 +92,7 @@ class Recoverability:
         """Notes the newest moment that `raftkv backup status` shows, and a random one."""
         if not place.exists:
             return
-        history = History(self.store_at(place), self._world.cluster)
+        history = BackupHistory(self.store_at(place), self._world.cluster)
         for span in history.spans(list(history.blocks()))[-1:]:
             for index in (span.end.index, rng.randint(span.begin.index, span.end.index)):
                 if index in self._states:
@@ -101,7 +101,7 @@ class Recoverability:
     def claims_only_what_it_has(self, place: Place) -> bool:
         """Whether everything that `raftkv backup status` counts on is sound: each snapshot and both ends of
         each span with their values, and each part of the log."""
-        history = History(self.store_at(place, blocks=True), self._world.cluster)
+        history = BackupHistory(self.store_at(place, blocks=True), self._world.cluster)
         catalogue = history.catalogue
         try:
             blocks = list(history.blocks())
@@ -196,7 +196,9 @@ class Recoverability:
     def state_of(self, promise: Promise) -> Machine:
         """Restores the state, without its values. Raises Violation."""
         try:
-            machine = History(self.store_at(promise.place), self._world.cluster).state(promise.target).machine
+            machine = (
+                BackupHistory(self.store_at(promise.place), self._world.cluster).state(promise.target).machine
+            )
         except RaftkvError as error:
             raise promise.broken(error) from None
         if machine.state_hash != self._states[promise.index][0]:

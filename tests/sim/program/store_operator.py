@@ -24,7 +24,7 @@ from cluster.commands.backups import revert
 from cluster.commands.backups.backup import backup
 from cluster.commands.keys import reverting, selection, writing
 from raftkv.backup.layout.damage import Extent
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.client import ClientError
 from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv import record
@@ -148,7 +148,7 @@ class StoreOperator(User):
         world, oracle = self.cluster, self.cluster.oracle
         place = world.flags.store if url == world.flags.store.url else world.flags.mirror or world.flags.store
         with suppress(RaftkvError):  # The store may just be out of reach.
-            history = History(oracle.store_at(place), world.cluster)
+            history = BackupHistory(oracle.store_at(place), world.cluster)
             machine = history.state(Target(snapshot=snapshot)).machine
             if any(map(oracle.is_given_up, machine.items.read(b"", None, machine.keys)[1])):
                 oracle.promises = [each for each in oracle.promises if each.pinned != snapshot]
@@ -428,7 +428,7 @@ class StoreOperator(User):
     def _restores(self, place: Place, target: Target) -> int:
         """Returns the index of the restored state, or 0."""
         with suppress(RaftkvError):
-            history = History(self.cluster.oracle.store_at(place, blocks=True), self.cluster.cluster)
+            history = BackupHistory(self.cluster.oracle.store_at(place, blocks=True), self.cluster.cluster)
             return history.state(target).machine.applied_index
         return 0
 

@@ -15,10 +15,15 @@ from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Newest, Window, ho
 from raftkv.backup.layout.catalogue import Catalogue, Chain, restorable_since_s, with_lost, with_patch
 from raftkv.backup.layout.damage import Damage, Extent
 from raftkv.backup.layout.ranges import Clock
-from raftkv.backup.older.votes import Votes
 from raftkv.backup.reading.moments import Block, RestorePoint, Span, spans, without
 from raftkv.backup.shipping.log_additions import LEADERS_MAX, UNKNOWN_MS, LeaderClocks
-from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy, Outcome, ShipperInput, SnapshotSchedule
+from raftkv.backup.shipping.snapshot_shipper import (
+    ArchivePolicy,
+    ShipperInput,
+    SnapshotJobOutcome,
+    SnapshotSchedule,
+)
+from raftkv.backup.votes import Votes
 from raftkv.kv.objects import StoredObject
 from raftkv.model import StoreIdentity
 from raftkv.raft.protocol import PROTOCOL
@@ -220,7 +225,7 @@ def test_uploads_keep_their_spacing_even_with_the_interval_turned_off(interval_s
     clock = Mock(return_value=0)
     schedule = SnapshotSchedule(CLUSTER, ArchivePolicy(interval_s, 60), lambda: DEFAULT_RETENTION, clock)
     schedule.observe(ShipperInput(term=3, newest=None, revision=40, log_time_ms=0))
-    schedule.on_checked(3, Outcome(upload_at(30), CATALOGUE, Restorable(), decided=True))
+    schedule.on_checked(3, SnapshotJobOutcome(upload_at(30), CATALOGUE, Restorable(), decided=True))
 
     for now_s, index, is_due in ((pause_s - 1, 31, False), (pause_s, 30, False), (pause_s, 31, True)):
         clock.return_value = now_s

@@ -108,7 +108,7 @@ def test_jobs_keep_following_after_the_cluster_in_between_is_removed(backups, mo
 
 def test_an_automatic_restore_does_not_choose_between_two_histories(backups):
     backups.add(A, log=[Put(b"a", b"1"), Put(b"b", b"2")], tail=1)
-    with patch("raftkv.backup.reading.recovery.History.is_other_history", return_value=True):
+    with patch("raftkv.backup.reading.recovery.BackupHistory.is_other_history", return_value=True):
         assert "Choose one with --to-index 3 or" in start(backups).reason
     assert backups.store.clusters() == [A]
 

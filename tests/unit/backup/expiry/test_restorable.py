@@ -7,7 +7,7 @@ from pathlib import Path
 from raftkv.backup.expiry.pruning import prune, release_values
 from raftkv.backup.expiry.restorable import Restorable
 from raftkv.backup.expiry.retention import Window
-from raftkv.backup.reading.recovery import History
+from raftkv.backup.reading.recovery import BackupHistory
 from raftkv.backup.shipping.snapshot_shipper import ShipperInput
 from tests.unit.backup.shipping.snapshot_shipping import Node
 from tests.unit.backup_samples import Source, log_time_ms
@@ -35,7 +35,7 @@ def test_a_pinned_snapshot_keeps_only_its_own_objects(tmp_path: Path) -> None:
         (9, 21),
         (25, 26),
     ]
-    history = History(source.store, CLUSTER)
+    history = BackupHistory(source.store, CLUSTER)
     spans = history.spans(list(history.blocks()))
     assert [(span.begin.index, span.end.index) for span in spans] == [(8, 8), (20, 31)]
 

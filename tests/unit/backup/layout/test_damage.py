@@ -15,7 +15,7 @@ from raftkv.backup.layout.damage import NO_END, RETRY_MS_MAX, Damage, Extent, me
 from raftkv.backup.layout.documents import encode
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.reading.moments import NotRestorable
-from raftkv.backup.reading.recovery import History
+from raftkv.backup.reading.recovery import BackupHistory
 from tests.sim.program.store import Store
 from tests.unit.backup_samples import CLUSTER, TIME_MS, Source, same_state
 
@@ -96,7 +96,7 @@ def test_the_record_includes_what_an_older_release_has_found_and_forgets_what_is
 @pytest.mark.parametrize("is_lost", [True, False])
 def test_no_span_has_a_state_whose_value_is_unreadable(source: Source, holes, offered, is_lost: bool) -> None:
     catalogue = record(source, *(value(*hole, is_lost=is_lost, number=hole[0]) for hole in holes))
-    history = History(source.store, CLUSTER)
+    history = BackupHistory(source.store, CLUSTER)
 
     assert [(each.begin.index, each.end.index) for each in history.spans(list(history.blocks()))] == offered
     unoffered = [
@@ -112,7 +112,7 @@ def test_a_span_before_a_gap_does_not_resume_at_a_snapshot_after_it(tmp_path: Pa
     source.publish(26, TIME_MS / 1000 + 50)
     source.publish(31, TIME_MS / 1000 + 60)
     record(source, value(10, 11), value(27, 28, number=2))
-    history = History(source.store, CLUSTER)
+    history = BackupHistory(source.store, CLUSTER)
 
     spans = history.spans(list(history.blocks()))
 

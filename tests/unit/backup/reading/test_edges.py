@@ -17,7 +17,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.reading import tokens
 from raftkv.backup.reading.changes import Changes
 from raftkv.backup.reading.moments import Block, NotRestorable, RestorePoint, index_at
-from raftkv.backup.reading.recovery import History, Target, recover, warn_if_superseded
+from raftkv.backup.reading.recovery import BackupHistory, Target, recover, warn_if_superseded
 from raftkv.backup.reading.replay import Replayer
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.reading.tokens import Download, load_download, save_download
@@ -27,7 +27,6 @@ from raftkv.kv.tokens import Token, User
 from raftkv.model import Membership, Predecessor
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.restore.restore_plan import Claim, Records, RestorePlan, make_plan, read_plan
-from raftkv.storage.snapshot.conversion import Conversion
 from raftkv.storage.snapshot.store import write_snapshot
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup.reading.clusters import add_cluster
@@ -117,7 +116,7 @@ def test_an_unreadable_entry_ends_the_restore_and_is_named_in_the_warning(source
     source.add(newest, 8)
 
     with pytest.raises(NotRestorable, match="log entry 7 can't be read"):
-        History(source.store, CLUSTER).state(Target())
+        BackupHistory(source.store, CLUSTER).state(Target())
     problem = tokens._replay_tokens(Timeline(source.store, CLUSTER), Machine(), 1, 8)
     assert problem
     assert "is not in the store" not in problem
@@ -222,7 +221,7 @@ def test_a_snapshot_that_was_passed_over_is_named_in_the_result(source: Source) 
 def test_a_failed_restore_names_the_latest_state_and_what_was_asked_for(source: Source) -> None:
     source.archive(8, newest=source.begin(6))
     source.publish(7)
-    history = History(source.store, CLUSTER, report := Mock())
+    history = BackupHistory(source.store, CLUSTER, report := Mock())
 
     with pytest.raises(NotRestorable, match="log entry 4 can't be restored: no snapshot"):
         history.state(Target(to_index=4))
@@ -239,7 +238,7 @@ def test_a_search_has_the_changes_of_one_interval_at_a_time(source: Source) -> N
 
     found = [
         [each.revision for each in changes.found]
-        for _ in History(source.store, CLUSTER).search(Target(), changes)
+        for _ in BackupHistory(source.store, CLUSTER).search(Target(), changes)
     ]
 
     assert found == [
@@ -394,9 +393,8 @@ def test_a_failed_restore_suggests_only_its_own_history(source: Source, relation
 
 
 def test_a_restore_names_what_an_older_client_could_not_download(source: Source) -> None:
-    conversion = Conversion(source.local, publish(source.local, source.machine(4)))
-    download = Mock(manifest=lambda _: conversion.manifest, read_chunk=lambda *_: conversion.chunk(0)[1])
-    source.snapshots.copy(download, conversion.manifest.id)
+    converted = replace(publish(source.local, source.machine(4)), cutting=0)
+    source.snapshots.copy(Mock(wraps=source.local, manifest=lambda _: converted), converted.id)
 
     recover(source.store, Target(), (reports := []).append)
 

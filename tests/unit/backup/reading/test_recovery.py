@@ -20,7 +20,7 @@ from raftkv.backup.layout.ranges import COMMANDS, Clock, object_name
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.changes import Changes
 from raftkv.backup.reading.moments import NotRestorable, text_of
-from raftkv.backup.reading.recovery import History, Target, recover
+from raftkv.backup.reading.recovery import BackupHistory, Target, recover
 from raftkv.backup.reading.replay import apply_entry
 from raftkv.backup.shipping.log_additions import UNKNOWN_MS
 from raftkv.errors import BadRequest, SnapshotMissing
@@ -408,7 +408,7 @@ def test_an_ambiguous_time_that_is_exactly_a_snapshots_selects_that_snapshot(sou
 
 def test_an_ambiguous_time_that_is_exactly_the_start_of_a_span_selects_it(source: Source) -> None:
     source.add(source.archive(12), 25, clock_ms=TIME_MS - 11_000, as_of_ms=TIME_MS + 19_000)
-    (span,) = History(source.store, CLUSTER).offered
+    (span,) = BackupHistory(source.store, CLUSTER).offered
     assert source.recover(to_time_ms=span.begin.time_ms).machine.applied_index == span.begin.index
     assert "set back" in str(expect_not_restorable(source, to_time_ms=span.begin.time_ms + 1))
 
@@ -555,7 +555,7 @@ def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: 
     damage_one_object(source, seed)
     successes = 0
     for first, last in itertools.product((9, 15), range(9, 26, 4)):
-        history = History(source.store, CLUSTER)
+        history = BackupHistory(source.store, CLUSTER)
         with contextlib.suppress(NotRestorable):
             before = history.state(Target(to_index=first))
             view = before.machine.view(b"", None)
@@ -566,7 +566,7 @@ def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: 
     for index, key in itertools.product((16, 25), (b"key/3", b"key/7", b"key/30")):
         changes = Changes(key, key + b"\0", 1)
         with contextlib.suppress(NotRestorable):
-            for _ in History(source.store, CLUSTER).search(Target(to_index=index), changes):
+            for _ in BackupHistory(source.store, CLUSTER).search(Target(to_index=index), changes):
                 if changes.found:
                     item = source.machine(index).get(key)
                     assert item is not None
@@ -580,7 +580,7 @@ def test_a_later_state_is_reached_from_an_earlier_one_without_reloading(source: 
     source.publish(8)
     source.archive(25)
     messages: list[str] = []
-    history = History(source.store, CLUSTER, messages.append)
+    history = BackupHistory(source.store, CLUSTER, messages.append)
     before = history.state(Target(to_index=10))
     after = history.state(Target(to_index=20), before)
     assert after.machine is before.machine
@@ -595,7 +595,7 @@ def test_two_states_can_be_on_opposite_sides_of_a_gap(source: Source) -> None:
     newest = source.archive(11)
     source.publish(20)
     source.archive(25, newest=source.begin(20, newest))
-    history = History(source.store, CLUSTER)
+    history = BackupHistory(source.store, CLUSTER)
     before = history.state(Target(to_index=10))
     assert same_state(history.state(Target(to_index=22), before).machine, source.machine(22))
     with pytest.raises(NotRestorable):
@@ -605,7 +605,7 @@ def test_two_states_can_be_on_opposite_sides_of_a_gap(source: Source) -> None:
 def test_replay_continues_from_a_revision_within_an_entry(source: Source) -> None:
     source.archive(25)
     for first, last in itertools.combinations(range(10, 19), 2):
-        history = History(source.store, CLUSTER)
+        history = BackupHistory(source.store, CLUSTER)
         after = history.state(Target(to_revision=last), history.state(Target(to_revision=first)))
         assert same_state(after.machine, source.recover(to_revision=last).machine)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading.recovery import History
+from raftkv.backup.reading.recovery import BackupHistory
 from raftkv.kv.operations import Put
 from tests.unit.backup_samples import CLUSTER
 from tests.unit.leader import Leader
@@ -16,7 +16,7 @@ def spoil(objects: dict[str, bytes], name: str, how: str) -> None:
 
 
 def offered(store: BackupStore) -> set[int]:
-    history = History(store, CLUSTER)
+    history = BackupHistory(store, CLUSTER)
     spans = history.spans(list(history.blocks()))
     return {index for span in spans for index in range(span.begin.index, span.end.index + 1)}
 

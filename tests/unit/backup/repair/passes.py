@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from raftkv.backup.comparison import Comparison
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.repair.jobs import Job
-from raftkv.backup.repair.replica import Outcome, Pass, Replica
+from raftkv.backup.repair.replica import Pass, PassOutcome, Replica
 from raftkv.kv.machine import Machine
 from raftkv.levels import LEVEL_MIN
 from raftkv.model import Membership
@@ -29,9 +29,9 @@ def replica_of(store: BackupStore, level: int = LEVEL_MIN) -> Replica:
     return Replica(store, CLUSTER, member, job)
 
 
-def copy_backups(replica: Replica, compared: Comparison) -> Outcome:
+def copy_backups(replica: Replica, compared: Comparison) -> PassOutcome:
     return asyncio.run(replica.run(Pass(compared=compared, backup_sources=lambda: [compared.origin.store])))
 
 
-def repair_backups(replica: Replica, sources: Sequence[BackupStore]) -> Outcome:
+def repair_backups(replica: Replica, sources: Sequence[BackupStore]) -> PassOutcome:
     return asyncio.run(replica.run(Pass(is_primary=True, backup_sources=lambda: sources)))

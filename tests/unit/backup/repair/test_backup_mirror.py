@@ -24,7 +24,7 @@ from raftkv.backup.layout.markers import (
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading.recovery import History, Target, recover
+from raftkv.backup.reading.recovery import BackupHistory, Target, recover
 from raftkv.backup.repair.mirroring import has_expired
 from raftkv.backup.tiered.inventory import BackupReferences
 from raftkv.errors import StoreFenced, StoreUnavailable
@@ -78,7 +78,7 @@ def test_the_mirror_restores_every_moment_by_index_and_by_time(source: Source, t
 
     check_restores(source, target, range(2, LAST + 1))
     times = [TIME_MS + log_time_ms(index) for index in range(6, LAST + 1)]
-    assert list(map(History(target, CLUSTER).index_at, times)) == list(range(6, LAST + 1))
+    assert list(map(BackupHistory(target, CLUSTER).index_at, times)) == list(range(6, LAST + 1))
 
 
 @pytest.mark.parametrize("plan", ["automatic", "manual", "damaged"])

@@ -22,7 +22,7 @@ from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.reading.moments import NotRestorable
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.repair.backups import StoredBackups
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
@@ -60,7 +60,7 @@ async def test_any_one_object_is_repaired_or_replaced_within_one_scrub(
         for _ in range(2):
             await run_jobs(leader)
 
-        history, status = History(store, CLUSTER), leader.values.backup.status()
+        history, status = BackupHistory(store, CLUSTER), leader.values.backup.status()
         assert history.state(Target()).machine.state_hash == leader.machine.state_hash, names[number]
         for index in offered(store) & states.keys():
             assert history.state(Target(to_index=index)).machine.state_hash == states[index], names[number]
@@ -190,7 +190,7 @@ def test_a_span_does_not_end_before_it_begins(tmp_path: Path) -> None:
     source = Source(tmp_path)
     source.archive(31, newest=source.begin(20))
     source.publish(31, TIME_MS / 1000 + 40)
-    history = History(source.store, CLUSTER)
+    history = BackupHistory(source.store, CLUSTER)
 
     (span,) = history.spans(list(history.blocks()))
 
@@ -331,14 +331,14 @@ async def test_a_deleted_key_leaves_both_stores_of_an_idle_cluster_with_the_wind
     leader.take_snapshot()
     await leader.run("mirror")
     for url in (OLD, MIRROR):
-        assert History(leader.store(url), CLUSTER).state(secret).machine.keys == 1
+        assert BackupHistory(leader.store(url), CLUSTER).state(secret).machine.keys == 1
 
     leader.now_s += KEEP.seconds
     leader.back_up()
     await leader.run("mirror")
 
     for url in (OLD, MIRROR):
-        history = History(leader.store(url), CLUSTER)
+        history = BackupHistory(leader.store(url), CLUSTER)
         with pytest.raises(NotRestorable):
             history.state(secret)
         for target in (Target(), Target(to_time_ms=(leader.now_s - 500) * 1000)):

@@ -16,7 +16,7 @@ from raftkv.backup.layout.damage import NO_END, Damage
 from raftkv.backup.layout.markers import _ScrubRecord, report_suspects
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.repair import replica, scrub
 from raftkv.backup.repair.check import Check
 from raftkv.backup.repair.replica import RELIST_S, SUSPECT_MS
@@ -86,7 +86,7 @@ def fail_writes(leader: Leader, url: str, reason: str) -> None:
 
 
 def restores_what_it_offers(leader: Leader, url: str) -> bool:
-    history = History(leader.store(url), CLUSTER)
+    history = BackupHistory(leader.store(url), CLUSTER)
     states = (history.state(Target(to_index=index)).machine for index in offered(leader.store(url)))
     return not any(
         each.objects.get(number).live
@@ -358,7 +358,7 @@ async def test_an_idle_cluster_reads_nothing_but_a_listing_each_hour(start) -> N
 
     assert await reads_of(leader, "scrub", "mirror", "switch_store") == []
     for url in (OLD, MIRROR):
-        assert History(leader.store(url), CLUSTER).newest.range.entries == []
+        assert BackupHistory(leader.store(url), CLUSTER).newest.range.entries == []
     leader.now_s += RELIST_S
     assert await reads_of(leader, "scrub", "mirror") == [("the listing", 0)] * 2
 
@@ -700,7 +700,10 @@ async def test_a_backup_that_blocks_is_replaced_and_stops_nothing(start, mirror,
     status = leader.values.backup.status()
     assert (status.error, status.damage, leader.maintenance.scrub.status().error) == ("", "", "")
     assert bool(status.lost) == (blocked == "range")
-    assert History(leader.store(OLD), CLUSTER).state(Target()).machine.state_hash == leader.machine.state_hash
+    assert (
+        BackupHistory(leader.store(OLD), CLUSTER).state(Target()).machine.state_hash
+        == leader.machine.state_hash
+    )
 
     leader.apply(Put(b"later", b""))
     last = leader.take_snapshot()
@@ -1007,7 +1010,7 @@ async def test_a_replaced_store_offers_no_moment_before_its_values_are_back(
 
     store.probe(leads=True, cluster_with_values=CLUSTER)
     leader.restart(OLD, mirror, **NEVER)
-    assert (History(store, CLUSTER).last_index, offered(store)) == (leader.machine.applied_index, set())
+    assert (BackupHistory(store, CLUSTER).last_index, offered(store)) == (leader.machine.applied_index, set())
     meanwhile: set[int] = set()
     leader.buckets[OLD].before_write = lambda name: (
         name.startswith("values.") and meanwhile.update(offered(store))

@@ -19,18 +19,18 @@ from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.markers import load_move, mark_superseded, rewrite_move, successor_of
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.older.votes import Votes
 from raftkv.backup.repair import migration, mirroring
 from raftkv.backup.repair.backups import StoredBackups
 from raftkv.backup.repair.jobs import CONFLICTS_MAX, find_users, used_by_keys
 from raftkv.backup.repair.maintenance import POLL_S
-from raftkv.backup.repair.replica import SUSPECT_MS, Outcome, Replica
+from raftkv.backup.repair.replica import SUSPECT_MS, PassOutcome, Replica
 from raftkv.backup.repair.schedule import next_batch
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.snapshot_shipper import SnapshotShipper
 from raftkv.backup.status import MoveStatus
 from raftkv.backup.tiered.garbage import Collector
 from raftkv.backup.tiered.inventory import BackupReferences
+from raftkv.backup.votes import Votes
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import ReserveObject
@@ -747,7 +747,7 @@ async def test_a_new_term_must_catch_up_before_the_mirror_counts_as_a_copy(leade
 
 
 async def test_what_a_pass_on_the_mirror_finds_is_passed_on(leader: Leader, monkeypatch) -> None:
-    outcome = Outcome(Mock(losses=("a snapshot",)), repaired=[1], unavailable=[2])
+    outcome = PassOutcome(Mock(losses=("a snapshot",)), repaired=[1], unavailable=[2])
     monkeypatch.setattr(Replica, "run", AsyncMock(return_value=outcome))
 
     await leader.run("mirror")
@@ -761,7 +761,7 @@ async def test_what_a_pass_on_the_mirror_finds_is_passed_on(leader: Leader, monk
 async def test_what_the_scrub_finds_reaches_the_backups(
     leader: Leader, spy, monkeypatch, has_read_due
 ) -> None:
-    outcome = Outcome(Catalogue(cluster=CLUSTER, lost=(Extent(2, 3),)), has_read_due=has_read_due)
+    outcome = PassOutcome(Catalogue(cluster=CLUSTER, lost=(Extent(2, 3),)), has_read_due=has_read_due)
     monkeypatch.setattr(Replica, "run", AsyncMock(return_value=outcome))
     rechecks, checks = spy(SnapshotShipper, "recheck_store"), spy(Backup, "check_log")
     leader.values.suspects.add(1)

@@ -17,7 +17,7 @@ from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.cutoffs import OldCutoffs
-from raftkv.backup.reading.recovery import History, Target
+from raftkv.backup.reading.recovery import BackupHistory, Target
 from raftkv.backup.reading.replay import apply_entry
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.epochs import RECURRENCE_S, Ancestry
@@ -159,7 +159,7 @@ def test_a_saved_snapshot_is_not_joined_to_another_log(tmp_path: Path, is_rolled
     with pytest.raises(StoreUnavailable, match="not in this") if is_rolled_back else nullcontext():
         compare(node.store, mirror, CLUSTER, lambda: node.machine.applied_index, node.ancestry)
     PublishedSnapshots(node.store, CLUSTER).copy(saved.local, snapshot.id)
-    restored = History(node.store, CLUSTER).state(Target())
+    restored = BackupHistory(node.store, CLUSTER).state(Target())
     assert restored.machine.state_hash == node.machine.state_hash
     assert (restored.snapshot is None, "different histories" in str(restored.damage)) == (is_rolled_back,) * 2
 
@@ -177,12 +177,12 @@ def test_a_restore_names_the_other_history(tmp_path: Path, writes: int, is_rolle
     node.write(writes)
     node.save(node.store)
 
-    latest = History(node.store, CLUSTER).state(Target())
+    latest = BackupHistory(node.store, CLUSTER).state(Target())
 
     assert bool(latest.other_history_index) == is_rolled_back
     assert bool(_StoreSnapshots(node.store, CLUSTER).suspension()) == is_rolled_back
     if is_rolled_back:
-        other = History(node.store, CLUSTER).state(Target(to_index=latest.other_history_index))
+        other = BackupHistory(node.store, CLUSTER).state(Target(to_index=latest.other_history_index))
         hashes = {latest.machine.state_hash, other.machine.state_hash}
         assert hashes == {node.machine.state_hash, original.machine.state_hash}
 
@@ -207,7 +207,7 @@ def test_a_restore_takes_no_tokens_from_the_other_history(tmp_path: Path, writes
     def valid(tokens):
         return {each.id for each in tokens}
 
-    history = History(node.store, CLUSTER)
+    history = BackupHistory(node.store, CLUSTER)
     for index in (shared, original.machine.applied_index):
         assert valid(history.recover(Target(to_index=index)).machine.tokens) == {second.id}
     assert valid(history.recover(Target(snapshot=node.snapshot.id)).machine.tokens) == {first.id}
@@ -227,7 +227,7 @@ def test_a_directory_of_copies_has_the_tokens_from_after_a_rollback(tmp_path, wr
         each.save(node.store)
 
     target = Target(snapshot=(node if restores_later else original).snapshot.id)
-    restored = History(node.store, CLUSTER).recover(target)
+    restored = BackupHistory(node.store, CLUSTER).recover(target)
     assert [each.id for each in restored.machine.tokens] == [token.id]
 
 
@@ -509,7 +509,7 @@ def test_a_new_store_gets_a_snapshot_whose_epoch_is_still_listed(tmp_path: Path,
         node.restart()
     node.run()
 
-    assert History(node.store, CLUSTER).state(Target()).machine.state_hash == node.machine.state_hash
+    assert BackupHistory(node.store, CLUSTER).state(Target()).machine.state_hash == node.machine.state_hash
 
 
 @pytest.mark.parametrize("has_epochs", [False, True])

@@ -18,7 +18,7 @@ from raftkv.api.rest.keyspace.batch_lines import parse_line
 from raftkv.api.wire.responses import encode_json
 from raftkv.backup.layout import stored_log
 from raftkv.backup.reading.changes import Changes
-from raftkv.backup.reading.recovery import History, Target, read_history
+from raftkv.backup.reading.recovery import BackupHistory, Target, read_history
 from raftkv.client.encoding import to_json
 from raftkv.config.limits import Limits
 from raftkv.kv.command import encode, encode_entry
@@ -163,7 +163,7 @@ def test_diff_and_rollback_agree_with_the_model(
         past = RecordedHistory(Path(directory), [*prelude, *log], snapshots)
         first, last = (moment % past.last + 1 for moment in moments)
 
-        def read(history: History) -> tuple[TableView, TableView]:
+        def read(history: BackupHistory) -> tuple[TableView, TableView]:
             before = history.state(Target(to_index=first))
             old = before.machine.view(prefix, prefix_end(prefix))
             after = history.state(Target(to_index=last), before)
@@ -207,7 +207,7 @@ def test_last_change_matches_the_model(
         )
         changes = Changes(prefix, prefix_end(prefix), 1)
         for index in range(1, past.last + 1):
-            history = History(past.source.store, CLUSTER)
+            history = BackupHistory(past.source.store, CLUSTER)
             parts = history.search(Target(to_index=index), changes)
             actual = next((changes.found[-1].revision for _ in parts if changes.found), 0)
             assert actual == past.last_change(prefix, index)

@@ -5,7 +5,7 @@ import pytest
 from cluster.kubernetes.plan import (
     Diagnosis,
     EarlierRun,
-    Progress,
+    RecoveryProgress,
     Rejected,
     Remains,
     Request,
@@ -60,10 +60,10 @@ SITUATIONS = {
 def test_each_situation_has_its_plan(volumes, diagnosis, expected):
     situation = situation_of(volumes, A8)
     assert diagnose(Remains.of("A", situation), DEFAULT, ()) is diagnosis
-    plan = make_plan(situation, DEFAULT, Progress())
+    plan = make_plan(situation, DEFAULT, RecoveryProgress())
     assert (plan.action, "".join(plan.started), "".join(plan.replaced)) == expected
     assert (plan.cluster, bool(plan.losses)) == ("A", plan.action != "repair")
-    assert make_plan(situation, LATEST, Progress()).action == "restore"
+    assert make_plan(situation, LATEST, RecoveryProgress()).action == "restore"
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_each_situation_has_its_plan(volumes, diagnosis, expected):
 )
 def test_an_unclear_request_is_rejected(situation, options, advice):
     with pytest.raises(Rejected, match=advice):
-        make_plan(situation, options, Progress())
+        make_plan(situation, options, RecoveryProgress())
 
 
 @pytest.mark.parametrize(
@@ -97,26 +97,26 @@ def test_an_unclear_request_is_rejected(situation, options, advice):
     ],
 )
 def test_what_an_earlier_restore_means(stage, volume, options, expected):
-    progress = Progress("1", stage, LATEST, source="A", created="B", log_end=(1, 8))
+    progress = RecoveryProgress("1", stage, LATEST, source="A", created="B", log_end=(1, 8))
     assert earlier_run(progress, options, situation_of([volume])) is expected
 
 
 @pytest.mark.parametrize("predecessors", ["BA", "A"])
 def test_an_unfinished_run_does_not_outrank_a_later_cluster(predecessors):
     situation = situation_of([copy_of("C", 900, *predecessors)], copy_of("B", 50, "A"))
-    assert make_plan(situation, DEFAULT, Progress("1", "stopped", DEFAULT, "A", "B")).cluster == "C"
+    assert make_plan(situation, DEFAULT, RecoveryProgress("1", "stopped", DEFAULT, "A", "B")).cluster == "C"
 
 
 @pytest.mark.parametrize("is_held", [False, True])
 def test_a_predecessor_that_may_have_served_is_listed_as_a_loss(is_held):
     situation = situation_of([copy_of("B", 50, "A"), copy_of("A", 900) | {"is_held": is_held}])
-    assert ("900 of cluster A" in str(make_plan(situation, DEFAULT, Progress()).losses)) != is_held
+    assert ("900 of cluster A" in str(make_plan(situation, DEFAULT, RecoveryProgress()).losses)) != is_held
 
 
 @pytest.mark.parametrize("predecessors", ["", "E", "A"])
 def test_a_recovery_warns_of_an_unrelated_backup(predecessors):
     situation = situation_of([copy_of("F", 5, *predecessors)], copy_of("A", 900))
-    assert ("--cluster A" in str(make_plan(situation, Request("F"), Progress()).notes)) == (
+    assert ("--cluster A" in str(make_plan(situation, Request("F"), RecoveryProgress()).notes)) == (
         predecessors != "A"
     )
 
@@ -126,7 +126,7 @@ def test_a_recovery_warns_of_an_unrelated_backup(predecessors):
 )
 def test_a_later_backup_is_given_up_only_explicitly(revision, stores, action):
     situation = situation_of([copy_of("A", 5)], copy_of("A", 50))
-    assert make_plan(situation, Request("A", (), revision, stores), Progress()).action == action
+    assert make_plan(situation, Request("A", (), revision, stores), RecoveryProgress()).action == action
 
 
 @pytest.mark.parametrize(
@@ -136,12 +136,15 @@ def test_a_later_backup_is_given_up_only_explicitly(revision, stores, action):
 def test_a_write_does_not_prove_that_a_new_cluster_is_wanted(volumes):
     situation = situation_of(volumes, A8, copy_of("B", 50, "A"))
     with pytest.raises(Rejected, match=r"--cluster E.*\n.*--cluster B --id latest --accept-loss E$"):
-        make_plan(situation, DEFAULT, Progress())
-    assert make_plan(situation, Request("B", LATEST.point, discarded=("E",)), Progress()).action == "restore"
-    assert make_plan(situation, Request("E"), Progress()).confirms_cluster
-    assert make_plan(situation, DEFAULT, Progress(confirmed="E")).cluster == "E"
+        make_plan(situation, DEFAULT, RecoveryProgress())
+    assert (
+        make_plan(situation, Request("B", LATEST.point, discarded=("E",)), RecoveryProgress()).action
+        == "restore"
+    )
+    assert make_plan(situation, Request("E"), RecoveryProgress()).confirms_cluster
+    assert make_plan(situation, DEFAULT, RecoveryProgress(confirmed="E")).cluster == "E"
     with pytest.raises(Rejected):
-        make_plan(situation, DEFAULT, Progress(confirmed="B"))
+        make_plan(situation, DEFAULT, RecoveryProgress(confirmed="B"))
 
 
 @pytest.mark.parametrize(
@@ -154,13 +157,15 @@ def test_a_write_does_not_prove_that_a_new_cluster_is_wanted(volumes):
     ids=["another deployment", "an unused installation", "discarded by a restore"],
 )
 def test_other_backups_do_not_put_a_healthy_cluster_in_doubt(volume, backup):
-    assert make_plan(situation_of([volume] * 3, backup), DEFAULT, Progress()).is_empty
+    assert make_plan(situation_of([volume] * 3, backup), DEFAULT, RecoveryProgress()).is_empty
 
 
 def test_consent_to_discard_one_cluster_does_not_apply_to_the_next():
     with pytest.raises(Rejected, match="--accept-loss F"):
         make_plan(
-            situation_of([serving("F", 3)], A8), Request("A", LATEST.point, discarded=("E",)), Progress()
+            situation_of([serving("F", 3)], A8),
+            Request("A", LATEST.point, discarded=("E",)),
+            RecoveryProgress(),
         )
 
 
@@ -178,15 +183,15 @@ def test_rolled_back_volumes_need_a_decision(volumes):
     situation = situation_of(volumes, A8)
     for options in (DEFAULT, Request("A"), Request(accept_loss=900)):
         with pytest.raises(Rejected, match="--cluster A --id latest"):
-            make_plan(situation, options, Progress())
-    assert make_plan(situation, Request("A", LATEST.point), Progress()).action == "restore"
-    assert make_plan(situation, Request(accept_loss=8), Progress()).action != "restore"
+            make_plan(situation, options, RecoveryProgress())
+    assert make_plan(situation, Request("A", LATEST.point), RecoveryProgress()).action == "restore"
+    assert make_plan(situation, Request(accept_loss=8), RecoveryProgress()).action != "restore"
 
 
 @pytest.mark.parametrize("verdict", [None, Verdict()])
 def test_a_lagging_follower_is_no_rollback_and_a_missing_verdict_is_reported(verdict):
     volumes = [serving("A", revision) | {"verdict": verdict} for revision in (5, 8, 8)]
-    plan = make_plan(situation_of(volumes, A8), DEFAULT, Progress())
+    plan = make_plan(situation_of(volumes, A8), DEFAULT, RecoveryProgress())
     assert plan.is_empty
     assert ("cluster health" in str(plan.notes)) == (verdict is None)
 
@@ -196,24 +201,29 @@ def test_volumes_from_before_a_recovery_need_a_decision(predecessors):
     backups = copy_of("B", 50, "A"), copy_of("C", 900, *predecessors)
     situation = situation_of([serving("B", 60, "A")] * 3, *backups)
     with pytest.raises(Rejected, match="--cluster C --id latest --accept-loss B"):
-        make_plan(situation, DEFAULT, Progress())
-    assert make_plan(situation, Request("C", LATEST.point, discarded=("B",)), Progress()).action == "restore"
-    assert make_plan(situation, DEFAULT, Progress(confirmed="B")).is_empty
+        make_plan(situation, DEFAULT, RecoveryProgress())
+    assert (
+        make_plan(situation, Request("C", LATEST.point, discarded=("B",)), RecoveryProgress()).action
+        == "restore"
+    )
+    assert make_plan(situation, DEFAULT, RecoveryProgress(confirmed="B")).is_empty
     current = situation_of([serving("C", 900, *predecessors)] * 3, *backups)
-    assert make_plan(current, DEFAULT, Progress()).is_empty
+    assert make_plan(current, DEFAULT, RecoveryProgress()).is_empty
 
 
 def test_a_revision_is_consent_to_restore_a_cluster_that_was_started_afresh():
     situation, point = situation_of([serving("E", 5)] * 3, A8, copy_of("E", 5)), ("--to-revision=3",)
-    plan = make_plan(situation, Request(point=point, accept_loss=8), Progress())
+    plan = make_plan(situation, Request(point=point, accept_loss=8), RecoveryProgress())
     assert (plan.action, plan.cluster) == ("restore", "E")
     for options in (Request(point=point, accept_loss=7), Request(accept_loss=8)):
         with pytest.raises(Rejected, match="Choose one"):
-            make_plan(situation, options, Progress())
+            make_plan(situation, options, RecoveryProgress())
 
 
 def test_a_choice_that_repeats_a_finished_request_says_why_it_has_no_effect():
     situation = situation_of([serving("A", 9)] * 3, A8, copy_of("B", 50, "A"))
     with pytest.raises(Rejected, match="delete the ConfigMap record"):
-        make_plan(situation, Request("A"), Progress("1", "finished", Request("A"), "A", "B"), "record")
-    assert make_plan(situation, Request("A"), Progress()).is_empty
+        make_plan(
+            situation, Request("A"), RecoveryProgress("1", "finished", Request("A"), "A", "B"), "record"
+        )
+    assert make_plan(situation, Request("A"), RecoveryProgress()).is_empty

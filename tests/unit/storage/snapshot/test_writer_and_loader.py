@@ -22,7 +22,6 @@ from raftkv.kv.operations import BeginTerm, Delete, Put
 from raftkv.storage.snapshot import codec, loader
 from raftkv.storage.snapshot import store as store_module
 from raftkv.storage.snapshot.codec import Manifest
-from raftkv.storage.snapshot.conversion import Conversion, omitted_from
 from raftkv.storage.snapshot.directory import DirectoryStore
 from raftkv.storage.snapshot.store import SnapshotWriter, write_snapshot
 from tests.sim.disk import MemoryDisk
@@ -279,9 +278,7 @@ def test_a_download_tells_a_failing_disk_from_a_deleted_snapshot(store: Director
 def test_a_conversion_names_only_what_its_cluster_may_have_had(store, level, format, omitted) -> None:
     original = write(store, [page_of(Section.ITEMS, [1])], level)
 
-    text = omitted_from(Conversion(store, original, format).manifest)
+    text = str(replace(original, format=format, cutting=0).omitted)
 
-    assert ([each for each in ("quotas", "idempotency") if each in text], omitted_from(original)) == (
-        omitted,
-        "",
-    )
+    assert [each for each in ("quotas", "idempotency") if each in text] == omitted
+    assert original.omitted == []

@@ -1,5 +1,4 @@
-"""The members' votes for a migration to another backup store. They name stores by URL since release 0.3.0. No
-I/O.
+"""The members' votes for a migration to another backup store. No I/O.
 
 A member whose `--snapshots` is not the cluster's store says so through the log (`NominateStore`), with
 the id of the store that it has found there. A member that has said nothing wants the recorded store. The
