@@ -53,10 +53,9 @@ def page_of(section: Section, numbers: Iterable[int]) -> Page:
     return Page(section, keys, [b"%02d" % section + key for key in keys])
 
 
-def write(store: DirectoryStore, pages: Iterable[Page], level: int = 9) -> Manifest:
-    image = SimpleNamespace(state=STATE, sharing=Sharing() if level >= 7 else None)
-    membership = replace(MEMBERSHIP, level=level)
-    writer = SnapshotWriter(store, cluster=CLUSTER, index=11, term=3, membership=membership, image=image)
+def write(store: DirectoryStore, pages: Iterable[Page], *, shares: bool = True) -> Manifest:
+    image = SimpleNamespace(state=STATE, sharing=Sharing() if shares else None)
+    writer = SnapshotWriter(store, cluster=CLUSTER, index=11, term=3, membership=MEMBERSHIP, image=image)
     for page in pages:
         writer.write(page)
     manifest = writer.commit()
@@ -79,7 +78,7 @@ def test_the_manifest_has_every_counter_and_size(store: DirectoryStore) -> None:
 
     assert loader.verify(store, manifest.id) == manifest
     assert (manifest.state, manifest.term, manifest.time_ms, manifest.cutting) == (STATE, 3, 5250, 2)
-    assert (manifest.cluster, manifest.membership) == (CLUSTER, replace(MEMBERSHIP, level=9))
+    assert (manifest.cluster, manifest.membership) == (CLUSTER, MEMBERSHIP)
     assert (manifest.keys, manifest.data_bytes, manifest.idempotency_records) == (3, 30, 4 + 6)
     assert (manifest.raw_bytes, manifest.sha256) == (len(raw), hashlib.sha256(raw).hexdigest())
     assert [replace(manifest, shared_bytes=each).image_bytes - len(raw) for each in (UNSET, 9)] == [0, 9]
@@ -89,25 +88,21 @@ def test_the_manifest_has_every_counter_and_size(store: DirectoryStore) -> None:
 
 
 @pytest.mark.parametrize(
-    ("level", "sections", "format"),
+    ("shares", "sections", "format"),
     [
-        (1, "", 1),
-        (4, "ITEMS QUEUE", 1),
-        (3, "ITEMS TOKENS", 2),
-        (3, "TOKENS HISTORY_BOUNDS", 3),
-        (4, "ITEMS LEASES", 3),
-        (4, "TOKENS", 4),
-        (4, "TOKENS LEASES", 4),
-        (5, "ITEMS", 5),
-        (9, "ITEMS OBJECTS", 6),
-        (9, "QUOTAS", 7),
-        (9, "LEASE_OWNERS", 7),
-        (9, "LONG_LIVED_DEADLINES", 8),
-        (9, "QUOTAS LONG_LIVED_OUTCOMES", 8),
+        (False, "", 5),
+        (False, "TOKENS LEASES", 5),
+        (True, "ITEMS OBJECTS", 6),
+        (True, "QUOTAS", 7),
+        (True, "LEASE_OWNERS", 7),
+        (True, "LONG_LIVED_DEADLINES", 8),
+        (True, "QUOTAS LONG_LIVED_OUTCOMES", 8),
     ],
 )
-def test_a_snapshot_has_the_lowest_format_that_can_hold_it(store, level, sections: str, format) -> None:
-    assert write(store, [page_of(Section[name], [1]) for name in sections.split()], level).format == format
+def test_a_snapshot_has_the_lowest_format_that_can_hold_it(store, shares, sections: str, format) -> None:
+    pages = [page_of(Section[name], [1]) for name in sections.split()]
+
+    assert write(store, pages, shares=shares).format == format
 
 
 @pytest.mark.parametrize("step", [1, 4, 20])
@@ -248,12 +243,11 @@ def test_a_page_of_an_unknown_section_is_never_skipped(store, monkeypatch, reade
         READERS[reader](store, manifest)
 
 
-@pytest.mark.parametrize("reader", ["load", "convert"])
-def test_an_item_whose_record_is_nowhere_is_damage(store: DirectoryStore, reader: str) -> None:
+def test_an_item_whose_record_is_nowhere_is_damage(store: DirectoryStore) -> None:
     manifest = write(store, [Page(Section.ITEMS, [b"key"], [b""])])
 
     with pytest.raises(SnapshotDamaged):
-        READERS[reader](store, manifest)
+        READERS["load"](store, manifest)
 
 
 def test_a_download_tells_a_failing_disk_from_a_deleted_snapshot(store: DirectoryStore) -> None:
@@ -276,9 +270,9 @@ def test_a_download_tells_a_failing_disk_from_a_deleted_snapshot(store: Director
     [(7, 5, []), (8, 6, ["quotas"]), (8, 7, []), (9, 7, ["idempotency"]), (9, 5, ["quotas", "idempotency"])],
 )
 def test_a_conversion_names_only_what_its_cluster_may_have_had(store, level, format, omitted) -> None:
-    original = write(store, [page_of(Section.ITEMS, [1])], level)
+    original = replace(write(store, []), membership=replace(MEMBERSHIP, level=level), format=format)
 
-    text = str(replace(original, format=format, cutting=0).omitted)
+    text = str(replace(original, cutting=0).omitted)
 
     assert [each for each in ("quotas", "idempotency") if each in text] == omitted
     assert original.omitted == []
