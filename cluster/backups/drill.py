@@ -25,7 +25,7 @@ from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store
 from cluster.local.layout import Layout
 from raftkv.backup.reading.recovery import Recovered, Target
-from raftkv.backup.reading.replay import apply_entry
+from raftkv.backup.reading.replay import StepProgress, apply_entry
 from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
 from raftkv.kv.machine import Machine
@@ -62,6 +62,7 @@ def drill(
     *,
     keys: Sequence[bytes],
     report: Callable[[str], None],
+    progress: StepProgress = lambda *_: None,
     loss: LossPolicy | None = None,
 ) -> list[Check]:
     """Restores the backup into `directory`, runs nodes there, and returns the checks, passed or not.
@@ -81,7 +82,7 @@ def drill(
         is_drill=True,
         loss=loss,
     )
-    recovered, restored = restore_from(url, target, new, report)
+    recovered, restored = restore_from(url, target, new, report, progress)
     restored_at = time.monotonic()
     arguments = ["--encrypt-data-dir"] if keys else []
     arguments += ["--snapshots", new.store.url] if has_values(recovered.machine) else []

@@ -16,5 +16,4 @@ later_writes.py     finds the members and backups that are ahead of a surviving 
 source_check.py     uses both to stop a restore that would discard writes
 inspection.py       reads what `--auto-restore` must know about a store
 locations.py        tells a path from a URL
-progress.py         a progress bar
 """

@@ -25,6 +25,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.moments import text_of
 from raftkv.backup.reading.recovery import Target
+from raftkv.backup.reading.replay import StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
@@ -34,7 +35,6 @@ from raftkv.node.drill import exit_when_stdin_closes
 from raftkv.node.peers.forming import NO_BACKUP, HasBackup
 from raftkv.restore.automatic import Decision, Restore, Wait, decide, manual_restore
 from raftkv.restore.inspection import inspect_store
-from raftkv.restore.progress import ProgressBar
 from raftkv.restore.restore import NewCluster, needs_auth_flag, open_store, restore_from
 from raftkv.restore.restore_plan import automatic_plan
 from raftkv.restore.values import Destination
@@ -138,7 +138,7 @@ def _stage(request: Request, planned: Membership, target: Target, report: Callab
         keys=request.keys,
         loss=None,  # The decision has included the checks of a strict restore.
     )
-    recovered, restored = restore_from(url, target, new, report, _ProgressLines)
+    recovered, restored = restore_from(url, target, new, report, _progress_lines(report))
     if needs_auth_flag(recovered.machine) and not request.settings.requires_tokens:
         # The backup or this node's settings have changed since the decision.
         raise BadRequest("the backup has tokens: start this node with --auth tokens")
@@ -152,17 +152,17 @@ def _upload_snapshot(request: Request, store: BackupStore, cluster: str) -> None
         PublishedSnapshots(store, cluster).copy(local, local.list()[-1].id)
 
 
-class _ProgressLines(ProgressBar):
+def _progress_lines(report: Callable[[str], None]) -> StepProgress:
     """Reports the progress of a long step in lines, for a log."""
+    due_at = time.monotonic() + PROGRESS_INTERVAL_S
 
-    def __init__(self, report: Callable[[str], None]) -> None:
-        super().__init__(report)
-        self._due_at = time.monotonic() + PROGRESS_INTERVAL_S
+    def progress(step: str, done: int, total: int) -> None:
+        nonlocal due_at
+        if total and time.monotonic() >= due_at:
+            due_at = time.monotonic() + PROGRESS_INTERVAL_S
+            report(f"{step}: {min(done / total, 1):.0%}")
 
-    def show(self, step: str, done: int, total: int) -> None:
-        if total and time.monotonic() >= self._due_at:
-            self._due_at = time.monotonic() + PROGRESS_INTERVAL_S
-            self.report(f"{step}: {min(done / total, 1):.0%}")
+    return progress
 
 
 def _send(event: Progress | Outcome) -> None:

@@ -34,6 +34,7 @@ from raftkv.backup.layout.markers import has_copied_values
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.moments import text_of
 from raftkv.backup.reading.recovery import Recovered, Target, recover
+from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
@@ -52,7 +53,6 @@ from raftkv.node.restore import (
 from raftkv.restore import restore_plan
 from raftkv.restore.etcd_snapshot import read_snapshot, snapshot_path
 from raftkv.restore.locations import store_url
-from raftkv.restore.progress import ProgressBar
 from raftkv.restore.source_check import LossPolicy, SourceCheck
 from raftkv.restore.survivors import count_survivors
 from raftkv.restore.values import Destination, copy_to_cluster, has_values
@@ -104,26 +104,25 @@ def restore_from(
     url: str,
     target: Target,
     new: NewCluster,
-    report: Callable[[str], None],
-    make_bar: Callable[[Callable[[str], None]], ProgressBar] = ProgressBar,
+    report: Reporter,
+    progress: StepProgress = lambda *_: None,
 ) -> tuple[Recovered, Restored]:
     """Restores the state `target` of the store or file at `url`. Raises RaftkvError.
 
-    `report` is told what was read and how long that took. A terminal also shows a progress bar.
+    `report` is told what was read and how long that took.
     """
     if not new.directories:
         raise Fatal("no member to restore")
     for directory in new.directories.values():  # fail before spending minutes on reading
         require_empty(directory, alone=len(new.directories) == 1)
     path = snapshot_path(url)
-    with make_bar(report) as bar:
-        job = _Restore(url, target, new, bar)
-        if path is not None:
-            return job.from_file(path)
-        with open_store(url, new.keys.keys) as source:
-            if new.shared_id:
-                return job.with_other_machines(source, new.shared_id)
-            return job.alone(source)
+    job = _Restore(url, target, new, report, progress)
+    if path is not None:
+        return job.from_file(path)
+    with open_store(url, new.keys.keys) as source:
+        if new.shared_id:
+            return job.with_other_machines(source, new.shared_id)
+        return job.alone(source)
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,22 +132,23 @@ class _Restore:
     url: str
     target: Target
     new: NewCluster
-    bar: ProgressBar
+    report: Reporter
+    progress: StepProgress
 
     def from_file(self, path: Path) -> tuple[Recovered, Restored]:
         """An etcd snapshot contains all of its values, so no store is involved."""
-        recovered = read_snapshot(path, self.target, self.bar.report)
-        choose_revisions(recovered, self.bar.report, self.new.revisions)
+        recovered = read_snapshot(path, self.target, self.report)
+        choose_revisions(recovered, self.report, self.new.revisions)
         cluster = _id_for_state(self.new.shared_id, recovered) if self.new.shared_id else generate_id()
         return recovered, self._write(recovered, cluster)
 
     def alone(self, source: BackupStore) -> tuple[Recovered, Restored]:
         """Restores under a random cluster id, which needs no coordination with other machines."""
         self._check_source(source)
-        check = Check(source, self.bar.report, self.bar.show) if self.new.is_drill else None
-        recovered = _read(source, self.target, self.bar, check)
+        check = Check(source, self.report, self.progress) if self.new.is_drill else None
+        recovered = _read(source, self.target, self.report, self.progress, check)
         _check_ports_differ_from_original(recovered, self.new)
-        choose_revisions(recovered, self.bar.report, self.new.revisions)
+        choose_revisions(recovered, self.report, self.new.revisions)
         cluster = generate_id()
         self._copy_values(recovered, source, cluster, check)
         return recovered, self._write(recovered, cluster)
@@ -160,7 +160,7 @@ class _Restore:
         open_new_store = partial(open_bucket, new.store.url, os.environ, new.keys.keys)
         with closing(LazyBucket(new.store.url, open_new_store)) as new_store:
             fallback = None if new.store.url == self.url else new_store
-            records = restore_plan.Records(source.bucket, fallback, self.bar.report)
+            records = restore_plan.Records(source.bucket, fallback, self.report)
             for name, directory in new.directories.items():
                 restore_plan.refuse_if_claimed(records, cluster, name, unfinished_claimant(directory))
 
@@ -169,7 +169,7 @@ class _Restore:
                     restore_plan.claim_member(records, cluster, name, claimant, new.directories[name])
 
             recovered, plan = self._read_as_planned(source, new_store, records, cluster)
-            choose_revisions(recovered, self.bar.report, new.revisions)
+            choose_revisions(recovered, self.report, new.revisions)
             self._copy_values(recovered, source, cluster)
             return recovered, self._write(recovered, cluster, claim, plan.restored)
 
@@ -185,7 +185,7 @@ class _Restore:
             with suppress(StoreUnavailable):  # The new store need not exist yet.
                 _check_id_is_unused(BackupStore(new_store), cluster)
             self._check_source(source)
-            recovered = _read(source, self.target, self.bar, keeps_locks=keeps_locks)
+            recovered = _read(source, self.target, self.report, self.progress, keeps_locks=keeps_locks)
             if self.new.automatic is not None and recovered.other_history_index:
                 raise BadRequest(
                     "the backup store has two histories of this cluster, as after a rollback of its disks. "
@@ -205,8 +205,10 @@ class _Restore:
             if plan.target == recovered.target:  # Otherwise another machine has stored its plan meanwhile.
                 return recovered, plan
         if self.new.automatic is None:
-            self.bar.report("another machine is also restoring this cluster: reading the state that it found")
-        recovered = _read(source, plan.target, self.bar, new_cluster=cluster, keeps_locks=keeps_locks)
+            self.report("another machine is also restoring this cluster: reading the state that it found")
+        recovered = _read(
+            source, plan.target, self.report, self.progress, new_cluster=cluster, keeps_locks=keeps_locks
+        )
         restore_plan.check_matches_plan(plan, recovered)
         return recovered, plan
 
@@ -216,7 +218,7 @@ class _Restore:
         new = self.new
         if new.is_copy or new.loss is None or not (new.loss.is_strict or len(source.clusters()) > 1):
             return
-        check = SourceCheck(source, self.url, self.target, self.bar.report, is_drill=new.is_drill)
+        check = SourceCheck(source, self.url, self.target, self.report, is_drill=new.is_drill)
         if new.loss.is_strict:
             check.find_possible_losses(new.store.url, new.loss, partial(open_store, keys=new.keys.keys))
         else:
@@ -240,7 +242,8 @@ class _Restore:
             copy_to_cluster(
                 recovered,
                 cluster,
-                self.bar,
+                self.report,
+                self.progress,
                 source=source,
                 target=store,
                 skip_lost=self.new.store.skip_lost,
@@ -268,9 +271,9 @@ class _Restore:
             copy_of=Original(recovered.cluster, recovered.source_members) if new.is_copy else None,
             disk_keys=new.keys,
             claim=claim,
-            progress=self.bar.show,
+            progress=self.progress,
         )
-        self.bar.report(
+        self.report(
             f"written in {time.monotonic() - started_at:.1f} s: cluster {cluster} (was "
             f"{recovered.cluster}), {len(new.directories)} of {len(new.members)} members"
         )
@@ -311,7 +314,8 @@ def _check_id_is_unused(store: BackupStore, cluster: str) -> None:
 def _read(
     store: BackupStore,
     target: Target,
-    bar: ProgressBar,
+    report: Reporter,
+    progress: StepProgress,
     check: Check | None = None,
     new_cluster: str = "",
     *,
@@ -319,22 +323,20 @@ def _read(
 ) -> Recovered:
     started_at = time.monotonic()
     if check is None:
-        recovered = recover(store, target, bar.report, bar.show, new_cluster=new_cluster)
+        recovered = recover(store, target, report, progress, new_cluster=new_cluster)
     else:
         recovered = check.state(target)
     machine = recovered.machine
     if recovered.entries:
-        bar.report(
+        report(
             f"log: {counted(recovered.entries, 'entry', 'entries')} of "
             f"{counted(recovered.ranges, 'range')} after it, the last one from "
             f"{text_of(recovered.time_ms)}"
         )
     elif recovered.snapshot is not None:
-        bar.report(
-            f"log: nothing after the snapshot, which is from {text_of(time_of(recovered.snapshot.id))}"
-        )
-    keys = machine.keys if keeps_locks else count_survivors(machine, bar.report).keys
-    bar.report(
+        report(f"log: nothing after the snapshot, which is from {text_of(time_of(recovered.snapshot.id))}")
+    keys = machine.keys if keeps_locks else count_survivors(machine, report).keys
+    report(
         f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
         f"revision {machine.revision}, {counted(keys, 'key')}, state hash "
         f"{machine.state_hash.hex() or 'unknown'}"

@@ -15,6 +15,7 @@ from raftkv.backup.layout.markers import has_copied_values, load_move, mark_copi
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Recovered
+from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check, problem_with
 from raftkv.backup.tiered.copying import copy_values, describe_lost, live_objects, read_pieces
@@ -25,7 +26,6 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import MoveValues, PutReference
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import BOOTSTRAP_INDEX, Item
-from raftkv.restore.progress import ProgressBar
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.loader import read_section
 from raftkv.storage.snapshot.store import Reader
@@ -109,7 +109,8 @@ def free_unused_values(snapshots: PublishedSnapshots) -> int:
 def copy_to_cluster(
     recovered: Recovered,
     cluster: str,
-    bar: ProgressBar,
+    report: Reporter,
+    progress: StepProgress,
     *,
     source: BackupStore,
     target: BackupStore,
@@ -128,18 +129,18 @@ def copy_to_cluster(
     old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)
     target.identify(cluster, recorded=None)
     if has_copied_values(target, cluster):
-        bar.report(f"values: {target.url} has them already")
+        report(f"values: {target.url} has them already")
         return
     if is_copy and recovered.cluster in target.clusters():
-        bar.report(
+        report(
             f"WARNING: the copy's values go to {target.url}, which has the original's backups. To keep the "
             "two apart, give the copy a store of its own with --snapshots"
         )
     started_at = time.monotonic()
     sizes = live_objects(machine)
-    bar.report(f"values: copying {readable_size(sum(sizes.values()))} to {target.url}, for cluster {cluster}")
+    report(f"values: copying {readable_size(sum(sizes.values()))} to {target.url}, for cluster {cluster}")
     try:
-        lost = copy_values(machine, old, new, bar.show)
+        lost = copy_values(machine, old, new, progress)
         if check is not None:
             check.record_values(recovered.cluster, machine, lost, read=sizes)
         if not skip_lost and (problem := problem_with(machine, old, lost)):
@@ -149,7 +150,7 @@ def copy_to_cluster(
                 f"--skip-lost-values{_alternatives(source, recovered)}"
             )
         if lost:
-            bar.report(f"WARNING: {describe_lost(machine, old, lost)}")
+            report(f"WARNING: {describe_lost(machine, old, lost)}")
         mark_copied_values(target, cluster)
     except BaseException:
         if not shared:
@@ -157,7 +158,7 @@ def copy_to_cluster(
                 parts = (name for number, size in sizes.items() for name in new.part_names(number, size))
                 target.remove_cluster(cluster, parts)
         raise
-    bar.report(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
+    report(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
 
 
 def _alternatives(source: BackupStore, recovered: Recovered) -> str:

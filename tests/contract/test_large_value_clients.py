@@ -203,9 +203,10 @@ def test_a_terminal_gets_a_progress_bar(monkeypatch, tmp_path):
 
     (tmp_path / "in").write_bytes(LARGE * 2)
     for file, expected in (
-        ((tmp_path / "in").open("rb"), "100%  2.0 MiB of 2.0 MiB"),
+        ((tmp_path / "in").open("rb"), "2.0 MiB of 2.0 MiB"),
         (Pipe(LARGE), "1.0 MiB"),
     ):
+        monkeypatch.setenv("TERM", "xterm")
         monkeypatch.setattr(sys, "stderr", Terminal())
         with file, upload_progress(file) as wrapped:
             wrapped.read(len(LARGE) * 2)

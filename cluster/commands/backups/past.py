@@ -38,6 +38,7 @@ from cluster.commands.output import (
     print_text,
     value_cell,
 )
+from cluster.commands.progress import ProgressBar
 from raftkv.api.wire.responses import encode_json, envelope
 from raftkv.backup.reading.changes import Changed, Changes
 from raftkv.backup.reading.moments import NotRestorable, text_of
@@ -46,7 +47,6 @@ from raftkv.backup.reading.replay import Reporter
 from raftkv.backup.tiered.objects import Objects
 from raftkv.client.encoding import key_text
 from raftkv.model import Item, key_fields
-from raftkv.restore.progress import ProgressBar
 from raftkv.restore.values import with_value
 
 

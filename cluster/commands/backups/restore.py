@@ -33,6 +33,7 @@ from cluster.commands.backups.store_options import (
     target_options,
 )
 from cluster.commands.members.member_option import member_option, members_from_environment
+from cluster.commands.progress import ProgressBar
 from cluster.commands.wording import findings_only_option, instruct, warn
 from cluster.local.backup_settings import BackupSettings, save_backups
 from cluster.local.data_directory import (
@@ -295,7 +296,8 @@ def _restore_into(options: _Options, directories: dict[str, Path], members: tupl
         is_local=not options.members,
         loss=options.loss,
     )
-    recovered, _ = restore_from(options.url, options.target, new, click.echo)
+    with ProgressBar(click.echo) as bar:
+        recovered, _ = restore_from(options.url, options.target, new, bar.report, bar.show)
     if options.copy:
         explain_copy(Original(recovered.cluster, recovered.source_members), members)
     return recovered.machine

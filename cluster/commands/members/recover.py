@@ -40,6 +40,7 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option, members_from_environment
+from cluster.commands.progress import ProgressBar
 from cluster.commands.wording import WARNING_PREFIX, findings_only_option, instruct, warn
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.reading.moments import text_of
@@ -55,7 +56,6 @@ from raftkv.node.succession import forget_verdict, generate_recovered_id, load_v
 from raftkv.raft.core.quorum import majority
 from raftkv.restore import later_writes
 from raftkv.restore.locations import new_store_url
-from raftkv.restore.progress import ProgressBar
 from raftkv.restore.restore import open_store
 from raftkv.restore.survivors import count_survivors
 from raftkv.restore.values import Destination, copy_to_cluster, has_values
@@ -566,7 +566,8 @@ def _copy_values(
         copy_to_cluster(
             disk.recovered,
             cluster,
-            bar,
+            bar.report,
+            bar.show,
             source=source,
             target=target,
             skip_lost=values.skip_lost,

@@ -472,12 +472,13 @@ def _restore(
     `store`. Returns whether the backup has tokens that only `--auth` enforces."""
     # Imported here, because most runs restore nothing.
     from cluster.commands.backups.store_options import exit_on_raftkv_error
+    from cluster.commands.progress import ProgressBar
     from raftkv.backup.reading.recovery import Target
     from raftkv.restore.restore import NewCluster, needs_auth_flag, restore_from
     from raftkv.restore.values import Destination
     from raftkv.storage.encryption import DiskKeys
 
-    with exit_on_raftkv_error():
+    with exit_on_raftkv_error(), ProgressBar(report) as bar:
         keys, _ = read_backup_keys(key_file, os.environ)  # the nodes log the warnings
         new = NewCluster(
             members=layout.members(),
@@ -487,5 +488,5 @@ def _restore(
             is_copy=is_copy,
             is_local=True,
         )
-        recovered, _ = restore_from(url, Target(cluster=old_cluster), new, report)
+        recovered, _ = restore_from(url, Target(cluster=old_cluster), new, bar.report, bar.show)
     return needs_auth_flag(recovered.machine)
