@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import json
-import logging
 import math
 import ssl
 from collections.abc import Callable, Mapping, Sequence
@@ -20,12 +19,10 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from raftkv.client.log_errors import despite_log_errors
+from raftkv.client.log_errors import log
 from raftkv.errors import ConfigError
 from raftkv.net.tls.contexts import client_context
 from raftkv.system.text_files import NotText, name_of, read_text, strip_comments
-
-log = logging.getLogger("raftkv.client")
 
 CHECK_INTERVAL_S: Final = 1.0
 
@@ -158,15 +155,13 @@ class _WatchedFiles(Generic[T]):
                 self.value = self._load(*self._paths)
             except (ConfigError, ValueError, OSError) as error:
                 if contents != self._failed_contents:
-                    with despite_log_errors():
-                        log.warning('credentials_reload_failed reason="%s" using=previous', error)
+                    log.warning('credentials_reload_failed reason="%s" using=previous', error)
                 self._failed_contents, self._retry_at = contents, monotonic() + CHECK_INTERVAL_S
             else:
                 # Set this after `value`. Otherwise another thread could find the contents unchanged, and
                 # return the old value.
                 self._contents = contents
-                with despite_log_errors():
-                    log.info('credentials_reloaded files="%s"', ",".join(map(str, filter(None, self._paths))))
+                log.info('credentials_reloaded files="%s"', ",".join(map(str, filter(None, self._paths))))
         return self.value
 
     def _read(self) -> list[bytes | None]:

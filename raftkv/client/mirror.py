@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import math
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
@@ -18,15 +17,13 @@ from typing import Any, Final, Self
 from raftkv.client.durations import Duration
 from raftkv.client.iterators import LikeAsyncGenerator
 from raftkv.client.lineage import Lineage
-from raftkv.client.log_errors import despite_log_errors
+from raftkv.client.log_errors import log
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import Mixin, Requests
 from raftkv.client.watching import OpenWatch, Update, follow, follow_across_clusters
 from raftkv.system.clock import now_s
 from raftkv.system.threads import FORKED, STALE_AFTER_FORK
-
-log = logging.getLogger("raftkv.client")
 
 RETRY_S: Final = 1.0  # The delay after a rejected watch. An invalid token, for example, may be replaced soon.
 SILENCE_S: Final = 2.5  # how long `wait` stays with a silent node; doubled each time it runs out
@@ -235,14 +232,12 @@ class Mirror:
                         self._apply(update)
             except ClientError as error:
                 if self._error is None or cause_of(error) != cause_of(self._error):
-                    with despite_log_errors():
-                        log.warning("mirror_interrupted prefix=%r reason=%s", self.prefix, error)
+                    log.warning("mirror_interrupted prefix=%r reason=%s", self.prefix, error)
                 self._error = error
                 self._notify()
                 await asyncio.sleep(RETRY_S)
             except Exception as error:  # noqa: BLE001 (such as a closed client; readers find it in `error`)
-                with despite_log_errors():
-                    log.warning("mirror_stopped prefix=%r reason=%s", self.prefix, error)
+                log.warning("mirror_stopped prefix=%r reason=%s", self.prefix, error)
                 self._error = error
                 return
 

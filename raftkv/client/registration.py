@@ -11,7 +11,6 @@ instance has taken over. Every write is a compare-and-swap, and `_may_replace` d
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
 from contextlib import suppress
@@ -27,15 +26,13 @@ from raftkv.client.coordination import (
 )
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of
-from raftkv.client.log_errors import despite_log_errors
+from raftkv.client.log_errors import log
 from raftkv.client.reads import Reads
 from raftkv.client.responses import ClientError, Item, NotFound, PreconditionFailed, Unavailable, transient
 from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import requests_of
 from raftkv.client.writes import Writes
 from raftkv.system.threads import FORKED
-
-log = logging.getLogger("raftkv.client")
 
 CHECK_INTERVAL_S_MAX: Final = 3.0  # A deleted key is restored within this time, however long the TTL is.
 # If the key disappears, an instance that was superseded waits this long, so that the newer instance can
@@ -271,8 +268,7 @@ class Registration:
 
     def _report_success(self, revision: int) -> None:
         if self._error is not None:
-            with despite_log_errors():
-                log.info("registration_restored key=%r", self.key)
+            log.info("registration_restored key=%r", self.key)
         self._written_revision, self._is_superseded, self._error = revision, False, None
         self._notify()
 
@@ -284,11 +280,9 @@ class Registration:
         if self._error is None or cause not in ("", self._logged_cause):
             self._logged_cause = cause
             if self._written_revision:
-                with despite_log_errors():
-                    log.warning("registration_lost key=%r reason=%s", self.key, error)
+                log.warning("registration_lost key=%r reason=%s", self.key, error)
             elif not self._wait:  # Otherwise, entering the block raises the error.
-                with despite_log_errors():
-                    log.warning("registration_delayed key=%r reason=%s", self.key, error)
+                log.warning("registration_delayed key=%r reason=%s", self.key, error)
         self._error = error
         self._notify()
 

@@ -16,7 +16,6 @@ The client follows this rule, and so does a node that forwards a write to the le
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
@@ -26,7 +25,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from raftkv.client.log_errors import despite_log_errors
+from raftkv.client.log_errors import log
 from raftkv.client.responses import (
     NO_STATUS,
     ClientError,
@@ -44,8 +43,6 @@ from raftkv.client.responses import (
 )
 from raftkv.client.waiting import on_retry
 from raftkv.errors import Outcome
-
-log = logging.getLogger("raftkv.client")
 
 IN_FLIGHT_MAX = 256  # the API's limit on one client's concurrent writes with idempotency keys
 SPAN_MAX = 1000  # the cluster keeps a client's last 1,024 outcomes: no write may lag further behind than this
@@ -210,8 +207,7 @@ class Attempts:
             return Fail(OutcomeUnknown(problem) if problem.outcome == "unknown" else Unavailable(problem))
         ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_FIRST * 2**self._retries)
         self._retries = min(self._retries + 1, BACKOFF_DOUBLINGS_MAX)
-        with despite_log_errors():
-            log.debug("retry code=%s reason=%s", problem.code, problem.detail)
+        log.debug("retry code=%s reason=%s", problem.code, problem.detail)
         on_retry.notify(problem)
         return Again(max(delay_s_min, ceiling * self._random.uniform(0.5, 1.0)))
 
