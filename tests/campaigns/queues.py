@@ -1,8 +1,8 @@
-"""The nemesis for work queues: real nodes, producers and workers, of 0.7.0 and of today.
+"""The nemesis for work queues: real nodes, producers and workers, of the latest release and of today.
 
-The cluster starts on 0.7.0, whose clients run a queue with transactions, and is upgraded node by node. On
-the way, it loses two leaders while some nodes run the latest release. Then each round injects every fault
-once, in the seed's order. The oracles are in `tests/model/queue_history.py`.
+The cluster starts on the latest release, and is upgraded node by node. On the way, it loses two leaders while
+it runs both builds. Then each round injects every fault once, in the seed's order. The oracles are in
+`tests/model/queue_history.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from random import Random
 from typing import NamedTuple
 
 from raftkv.client import SyncClient
-from raftkv.levels import WITH_QUEUES
 from tests.model.history import Violation
 from tests.model.queue_clients import LARGE_BYTES, LOOP_TTL_S, QUEUE, name_of, value_of
 from tests.model.queue_history import Event, check_drained, check_finished, check_idle
@@ -44,8 +43,8 @@ class Report(NamedTuple):
 
 
 class QueueCampaign:
-    def __init__(self, cluster: MixedCluster, admin: SyncClient, older: Build, seed: int) -> None:
-        self._cluster, self._admin, self._older = cluster, admin, older
+    def __init__(self, cluster: MixedCluster, admin: SyncClient, latest: Build, seed: int) -> None:
+        self._cluster, self._admin, self._latest = cluster, admin, latest
         self._directory = cluster.data_dir.parent
         self._hold = self._directory / "hold"
         self._rng = Random(seed)
@@ -56,7 +55,7 @@ class QueueCampaign:
     def run(self, minutes: float, echo: Callable[[str], None]) -> Counter[str]:
         """Returns the number of events of each kind. Raises Violation."""
         ends = time.monotonic() + 60 * minutes
-        self._start("produce", self._older, TODAY)
+        self._start("produce", self._latest, TODAY)
         self._start_workers()
         self._await_progress()
         faults = [self._kill_leader, self._pause_leader, self._kill_all, self._pause_all]
@@ -80,8 +79,7 @@ class QueueCampaign:
         return Counter(event.kind for event in self._events()) + Counter(dead=len(dead)) + repeats
 
     def _upgrade_partly(self) -> None:
-        latest = checkout(RELEASES[-1])
-        self._restart_on(latest, TODAY, latest)
+        self._restart_on(self._latest, TODAY, self._latest)
 
     def _upgrade(self) -> None:
         self._restart_on(TODAY, TODAY, TODAY)
@@ -156,9 +154,6 @@ class QueueCampaign:
         return self._admin.status()["values"]["store_bytes"]
 
     def _restore(self) -> None:
-        """The producer of 0.7.0 is stopped meanwhile. It allocates an ID and writes the job in two requests,
-        so if a restore undoes only the first, its next job gets the same ID and overwrites that one."""
-        self.kill(f"produce{self._older.level}")
         cluster, since = self._cluster, time.monotonic()
         self._admin.create_snapshot()
         for name in cluster.names:
@@ -169,7 +164,6 @@ class QueueCampaign:
         TODAY.raftkv("backup", "restore", f"--from={store}", f"--snapshots={store}", *location)
         self._rolled_back = (since, time.monotonic())
         cluster.start_all()
-        self._start("produce", self._older)
 
     def _check_wakeups(self) -> None:
         def ready() -> set[tuple[int, int]]:
@@ -181,8 +175,7 @@ class QueueCampaign:
             check_idle(self._events(), self._named("work"), before & ready(), since)
 
     def _await_progress(self) -> None:
-        """Waits until every producer has added a job, and every worker of today has completed one. An older
-        worker needs several requests for a claim, so it gets a job only while the others are busy."""
+        """Waits until every producer has added a job, and every worker has completed one."""
         since = time.monotonic()
 
         def has_progressed() -> bool:
@@ -191,8 +184,7 @@ class QueueCampaign:
                 for each in self._events()
                 if each.at > since and each.kind in ("added", "completed")
             }
-            workers = [*self._named(f"work{TODAY.level}"), *self._named("work_in_")]
-            return done >= {*self._named("produce"), *workers}
+            return done >= set(self._clients)
 
         wait_until(has_progressed, "progress of every client")
 
@@ -209,14 +201,14 @@ class QueueCampaign:
         ]
 
     def _start_workers(self) -> None:
-        self._start("work", self._older, TODAY)
+        self._start("work", self._latest, TODAY)
         self._start("work_in_tasks", TODAY)
         self._start("work_in_loops", TODAY)
         self._start("work_in_threads", TODAY)
 
     def _start(self, role: str, *builds: Build) -> None:
         for build in builds:
-            name = f"{role}{build.level}_{self._rng.randrange(10**9)}"
+            name = f"{role}_{self._rng.randrange(10**9)}"
             command = build.python("-m", "tests.model.queue_clients", role, name, *self._cluster.api_urls())
             with (
                 (self._directory / f"{name}.events").open("w") as events,
@@ -242,19 +234,19 @@ def _store(directory: Path) -> str:
 
 
 def run(directory: Path, *, seed: int, minutes: float, echo: Callable[[str], None] = print) -> Report:
-    older = checkout([each for each in RELEASES if each.level < WITH_QUEUES][-1])
+    latest = checkout(RELEASES[-1])
     (directory / "store").mkdir()
     flags = [
         f"--snapshots={_store(directory)}",
         "--values-in-store",
         "--quota-bytes=12MB",
     ]
-    with MixedCluster(directory / "cluster", older) as cluster:
+    with MixedCluster(directory / "cluster", latest) as cluster:
         cluster.own_args = dict.fromkeys(cluster.names, flags)
         cluster.start_all()
         cluster.wait_ready()
         with SyncClient(cluster.api_urls(), timeout_s=100) as admin:
-            campaign = QueueCampaign(cluster, admin, older, seed)
+            campaign = QueueCampaign(cluster, admin, latest, seed)
             try:
                 return Report(campaign.run(minutes, echo), [])
             except Violation as violation:

@@ -192,7 +192,6 @@ async def test_each_queued_job_completes_once_despite_a_worker_crash(ready: Loca
         queue = client.queue("q")
         await asyncio.gather(*(queue.put(str(n)) for n in range(jobs)))
         done: list[bytes] = []
-        races = []
 
         async def work(dies_after: int | None) -> None:
             async with client_of(ready) as own_client:
@@ -205,7 +204,6 @@ async def test_each_queued_job_completes_once_despite_a_worker_crash(ready: Loca
                             vars(last).update(_fail=_skip_renewal)
                             raise ConnectionError("killed")
                         done.append(job.value)
-                    races.append(long_lived.races_lost)
 
         tasks = [asyncio.create_task(work(50 if n == 0 else None)) for n in range(workers)]
         finished, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -215,7 +213,6 @@ async def test_each_queued_job_completes_once_despite_a_worker_crash(ready: Loca
             task.cancel()
         await asyncio.gather(*left, return_exceptions=True)
         assert sorted(map(int, done)) == list(range(jobs))
-        assert max(races) < jobs // 4
 
 
 async def _skip_renewal(*_: object, **__: object) -> None:

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from unittest.mock import Mock
-
-import pytest
 
 from raftkv.client import (
     Client,
@@ -13,18 +10,8 @@ from raftkv.client import (
     Queue,
     QueueEmpty,
 )
-from raftkv.client.queue_protocol import QueueRequests
-from raftkv.client.responses import BadRequest, Problem
 
 HOUR_S = 3600
-
-
-@pytest.fixture(params=["requests", "fallback"])
-def either_protocol(request: pytest.FixtureRequest, monkeypatch) -> None:
-    if request.param == "fallback":
-        error = BadRequest(Problem(404, "no_such_route", "", "not_applied", retryable=False))
-        for method in ("add", "claim"):
-            monkeypatch.setattr(QueueRequests, method, Mock(side_effect=error))
 
 
 async def fail(queue: Queue, message: str = "no route") -> int:

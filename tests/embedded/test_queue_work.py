@@ -18,11 +18,7 @@ from raftkv.client import Client, Job, SyncClient
 from raftkv.client.queue_protocol import QueueRequests
 from raftkv.client.synchronous import SyncQueue
 from raftkv.client.transport.connections import Connections
-from tests.embedded.queues import (
-    HOUR_S,
-    either_protocol,  # noqa: F401 (a fixture)
-    list_jobs,
-)
+from tests.embedded.queues import HOUR_S, list_jobs
 
 pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("patient_take")]
 
@@ -42,7 +38,6 @@ def states(queue: SyncQueue) -> list[tuple[int, str, int]]:
     return [(job.id, job.state, job.attempts) for job in queue.jobs()]
 
 
-@pytest.mark.usefixtures("either_protocol")
 async def test_a_worker_continues_after_failed_and_lost_jobs(client: Client, caplog) -> None:
     queue, stop, seen = client.queue("mail", ttl_s=HOUR_S, attempts_max=1), asyncio.Event(), []
     values = [b"first", b"", b"\xff" * 100_000, b"fail", b"lose", b"stop", b"left"]

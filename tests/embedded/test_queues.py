@@ -28,11 +28,9 @@ from raftkv.client import (
 )
 from raftkv.client.responses import BadRequest
 from raftkv.client.transport.requests import Request, requests_of
-from tests.embedded.queues import HOUR_S, either_protocol, fail, keys, list_jobs, take_all
+from tests.embedded.queues import HOUR_S, fail, keys, list_jobs, take_all
 
-__all__ = ["either_protocol"]
-
-pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("either_protocol", "patient_take")]
+pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("patient_take")]
 
 CLAIM = "mail/taken/000000000001"
 
@@ -355,16 +353,6 @@ async def test_a_dead_letter_does_not_overwrite_one_with_its_id(client: Client) 
     assert (old.value, new) == (b"old", JobStatus(2, "dead", 1, "ValueError: no route", b"new"))
 
 
-@pytest.mark.parametrize("either_protocol", ["fallback"], indirect=True)
-async def test_a_job_that_has_inherited_the_attempts_of_a_dead_letter_still_runs(client: Client) -> None:
-    queue = client.queue("mail", attempts_max=1)
-    await queue.put("old")
-    await fail(queue)
-    before = await list_jobs(queue)
-    await client.put("mail/jobs/000000000001", "new")
-    assert (await take_all(queue), await list_jobs(queue)) == ([2], before)
-
-
 async def test_a_worker_leaves_a_nested_queue_alone(client: Client) -> None:
     await client.queue("mail/jobs").put("inner")
     assert await take_all(client.queue("mail")) == []
@@ -434,7 +422,6 @@ async def test_a_delayed_job_blocks_no_other_and_starts_with_its_first_attempt(c
             await queue.put("never", delay_s=delay_s)
 
 
-@pytest.mark.parametrize("either_protocol", ["requests"], indirect=True)
 @pytest.mark.parametrize("options", [{}, {"idempotency_ttl_s": HOUR_S, "delay_s": 0.1}])
 async def test_a_repeated_put_adds_no_job_even_after_its_completion(client: Client, options: dict) -> None:
     queue, key = client.queue("mail"), str(uuid4())
@@ -447,14 +434,6 @@ async def test_a_repeated_put_adds_no_job_even_after_its_completion(client: Clie
     assert await list_jobs(queue) == []
 
 
-@pytest.mark.parametrize("either_protocol", ["fallback"], indirect=True)
-async def test_the_fallback_does_not_ignore_an_idempotency_key(client: Client) -> None:
-    with pytest.raises(BadRequest, match="idempotency key needs /v1/queues"):
-        await client.queue("mail").put("job", idempotency_key="order")
-    assert await keys(client) == []
-
-
-@pytest.mark.parametrize("either_protocol", ["requests"], indirect=True)
 def test_the_command_line_adds_a_delayed_job_once(raftkv_node) -> None:
     def run(*words: str) -> dict:
         result = CliRunner().invoke(cli, ["--endpoints", raftkv_node.url, "queue", *words, "-o", "json"])

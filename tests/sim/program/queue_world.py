@@ -1,7 +1,7 @@
 """Producers and workers share a queue through one fault after another (`--queues`).
 
-The oracles are in `tests/model/queue_history.py`. Some workers use transactions, as earlier releases do. A
-real upgrade needs two builds, so it is part of `tests/campaigns/queues.py` instead.
+The oracles are in `tests/model/queue_history.py`. An upgrade needs two builds, so it is part of
+`tests/campaigns/queues.py` instead.
 """
 
 from __future__ import annotations
@@ -16,9 +16,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 from raftkv.backup.tiered.offload import Marks
-from raftkv.client import Client, ClientError, Queue
+from raftkv.client import Client, ClientError
 from raftkv.client.queue_protocol import QueueRequests
-from raftkv.client.responses import BadRequest, Problem
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import queues as commands
 from raftkv.kv.operations.operation import ALL_KEYS
@@ -128,7 +127,7 @@ class QueueWorld(World):
 
     def _disturb_workers(self) -> None:
         paused = [self.clients[name] for name in self._named("worker")]
-        self._start("older", work)
+        self._start("worker", work)
         self._expect("a running job", lambda: self._items("fence"))
         for process in paused:
             process.pause()
@@ -137,7 +136,7 @@ class QueueWorld(World):
             process.resume()
         self._pass(2.0)
         self._expect("a running job", lambda: self._items("fence"))
-        self._kill("worker", "older")
+        self._kill("worker")
         self._start_workers()
 
     def _fill_quota(self) -> None:
@@ -181,7 +180,7 @@ class QueueWorld(World):
             async with self.client(timeout_s=5.0) as client:
                 if kind == "worker" and rng.random() < 0.5:  # As behind a proxy, it may wait on a follower.
                     client._requests.nodes.note_leader = lambda *_: None
-                await role(_WithTransactions(client) if kind == "older" else client, name, rng, report)
+                await role(client, name, rng, report)
 
         self.start_client(kind, lambda _, name, rng: SimpleNamespace(run=lambda: run(name, rng)))
 
@@ -228,18 +227,6 @@ class QueueWorld(World):
             if self.scheduler.now > deadline:
                 raise Violation("no progress", f"waited {SETTLE_S:g} s for {what}")
             self._pass(0.05)
-
-
-class _WithTransactions:
-    def __init__(self, client: Client) -> None:
-        self._client = client
-
-    def queue(self, name: str, **options: object) -> Queue:
-        queue = self._client.queue(name, **options)
-        queue._protocol.claim = mock.Mock(
-            side_effect=BadRequest(Problem(404, "no_such_route", "", "not_applied", retryable=False))
-        )
-        return queue
 
 
 def run_queues(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
