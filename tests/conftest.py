@@ -193,4 +193,4 @@ def frozen_rate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def patient_take(monkeypatch: pytest.MonkeyPatch) -> None:
     """After its timeout, `Queue.take` gives up on a node that is silent for 2 s, as on a busy machine."""
-    monkeypatch.setattr("raftkv.client.queue_worker.CLAIM_S", 3_600)
+    monkeypatch.setattr("raftkv.client.queue_claiming.CLAIM_S", 3_600)

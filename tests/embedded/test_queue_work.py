@@ -106,7 +106,8 @@ def test_an_interrupt_between_two_jobs_costs_no_attempt(queue: SyncQueue, monkey
         await asyncio.Future()
 
     monkeypatch.setattr(QueueRequests, "complete_and_claim", interrupted)
-    monkeypatch.setattr("raftkv.client.queue_worker.CANCELLED_S", 100)
+    monkeypatch.setattr("raftkv.client.queue_attempt.CANCELLED_S", 100)
+    monkeypatch.setattr("raftkv.client.queue_protocol.CANCELLED_S", 100)
     for value in "12":
         queue.put(value)
     previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
@@ -120,7 +121,7 @@ def test_an_interrupt_between_two_jobs_costs_no_attempt(queue: SyncQueue, monkey
 
 @pytest.mark.parametrize("handler", [None, lambda _: asyncio.sleep(0), lambda job: (yield job)])
 def test_a_handler_that_would_not_run_completes_no_job(queue: SyncQueue, handler, monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.client.queue_worker.CANCELLED_S", 100)
+    monkeypatch.setattr("raftkv.client.queue_attempt.CANCELLED_S", 100)
     queue.put("job")
     with pytest.raises(TypeError, match="handler"):
         queue.work(handler)

@@ -16,7 +16,15 @@ from contextlib import aclosing, closing, contextmanager, suppress
 import pytest
 from pysyncobj.batteries import ReplCounter
 
-from raftkv.client import Client, OutcomeUnknown, SyncClient, Unavailable, loop_thread, queue_worker, watching
+from raftkv.client import (
+    Client,
+    OutcomeUnknown,
+    SyncClient,
+    Unavailable,
+    loop_thread,
+    queue_claiming,
+    watching,
+)
 from raftkv.client.transport import requests
 from raftkv.objects import CallFailed, Replica, replica
 from raftkv.objects.log import Log
@@ -143,7 +151,7 @@ async def test_a_refresh_replaces_a_frozen_watch(client: Client, monkeypatch) ->
 
 async def test_waits_end_with_their_timeout_on_a_frozen_node(frozen_url: str, monkeypatch) -> None:
     monkeypatch.setattr(watching, "ANSWER_SECONDS", 0.01)
-    monkeypatch.setattr(queue_worker, "CLAIM_S", 0.01)
+    monkeypatch.setattr(queue_claiming, "CLAIM_S", 0.01)
     async with Client(frozen_url, timeout_s=100) as client, asyncio.timeout(90):
         with pytest.raises(Unavailable):
             await client.changed("app/", after=1, timeout_s=0.01)

@@ -46,5 +46,5 @@ class Cluster(Client):
 
 @pytest.fixture(autouse=True)
 def virtual_clock(monkeypatch) -> None:
-    for module in ("queue_worker", "queue_protocol"):
+    for module in ("queue_attempt", "queue_protocol"):
         monkeypatch.setattr(f"raftkv.client.{module}.now_s", now_s)
