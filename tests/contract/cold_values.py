@@ -20,6 +20,7 @@ from raftkv.kv.operations.values import (
     TrimHistory,
 )
 from raftkv.model import Membership
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
@@ -52,7 +53,7 @@ class Store:
         self.held = []
         self.reads = 0
         backups = BackupStore(self.bucket)
-        membership = Membership(CLUSTER, (), (), level=5, store=backups.identify(CLUSTER, None))
+        membership = Membership(CLUSTER, (), (), level=PROTOCOL, store=backups.identify(CLUSTER, None))
         self.values = ValueStore(backups, self.run, lambda: membership, cache_bytes_max=cache_bytes_max)
 
     def run(self, thread, job, done):

@@ -22,7 +22,6 @@ from raftkv.backup.tiered.store import ValueStore
 from raftkv.client import SyncClient
 from raftkv.config.limits import Limits
 from raftkv.kv.machine import Machine
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.kv_service import KVService
 from tests.contract.backends import backend
 from tests.contract.local import LocalConsensus
@@ -69,11 +68,10 @@ async def start_node(
     *,
     ops: tuple[str, int] | None = None,
     values: ValueStore | None = None,
-    level: int = PROTOCOL,
     machine: Machine | None = None,
     **options: Any,
 ) -> Node:
-    consensus = LocalConsensus(name, level=level, machine=machine)
+    consensus = LocalConsensus(name, machine=machine)
     service = KVService(
         consensus,
         name=name,
@@ -97,16 +95,10 @@ def limits() -> Limits:
 
 
 @pytest.fixture
-def level() -> int:
-    """Provides today's protocol level. Parametrize a test with `level` to ask for an older one."""
-    return PROTOCOL
-
-
-@pytest.fixture
-async def node(limits: Limits, level: int) -> AsyncIterator[Node]:
+async def node(limits: Limits) -> AsyncIterator[Node]:
     if EXTERNAL_URL:
         pytest.skip("simulates cluster events, which needs an in-process node")
-    node = await start_node(limits, level=level)
+    node = await start_node(limits)
     yield node
     await node.close()
 

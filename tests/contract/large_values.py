@@ -10,6 +10,7 @@ from raftkv.backup.tiered.store import ValueStore
 from raftkv.errors import RaftkvError, StoreUnavailable
 from raftkv.kv.operations.values import SetValueMode
 from raftkv.model import Membership
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 from tests.sim.bucket import MemoryBucket
@@ -53,7 +54,7 @@ def _run(thread, job, done):
 
 async def start_large_node(bucket, limits, **options):
     store = BackupStore(bucket)
-    membership = Membership(CLUSTER, (), (), level=5, store=store.identify(CLUSTER, None))
+    membership = Membership(CLUSTER, (), (), level=PROTOCOL, store=store.identify(CLUSTER, None))
     node = await start_node(limits, **options)
     node.service.values = ValueStore(store, _run, lambda: membership, enabled=True)
     node.consensus.keep_history(64 << 20)

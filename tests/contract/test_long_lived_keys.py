@@ -3,7 +3,6 @@
 import json
 from collections import Counter
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -12,7 +11,6 @@ from raftkv.api.pipeline.writes import HASHED_BYTES_MAX
 from raftkv.config.limits import Limits
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import ExpireOutcomes
-from raftkv.levels import WITH_LONG_LIVED_KEYS
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.health.records import MemberRecord
 from raftkv.service.capacity import memory_of
@@ -95,17 +93,6 @@ async def test_a_lifetime_is_never_ignored(node: Node, http: Http) -> None:
         "requires an idempotency key"
         in (await http("PUT", "/v1/kv/k?idempotency_ttl=1h", b"")).json["detail"]
     )
-    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_LONG_LIVED_KEYS - 1)
-    for target, body in (
-        ("/v1/kv/k?op=incr&idempotency_ttl=1h", b""),
-        ("/v1/kv/k?op=incr&ttl=1h", b""),
-        ("/v1/kv/k?op=append&ttl=1h&lock=l&token=1", b"v"),
-        ("/v1/txn?lock=l&token=1", b'{"failure": [{"incr": {"key": "k", "ttl": 5}}]}'),
-        ("/v1/batch", b'{"key": "k", "value": "", "idempotency_ttl": 500}'),
-    ):
-        reply = await http("POST", target, body, {"Idempotency-Key": "k"})
-        assert b"needs raftkv 0.6.0" in reply.body
-        assert b'"cause":"upgrade_required"' in reply.body
     assert not node.consensus.proposed
 
 

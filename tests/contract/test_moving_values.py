@@ -18,6 +18,7 @@ from raftkv.kv import idempotency
 from raftkv.kv.operations import Append, Compare, Delete, Get, Idempotency, Put, Transaction
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetThresholds, TrimHistory
 from raftkv.model import Member, Membership, Reference
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import stored_values
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
@@ -40,7 +41,7 @@ class Node:
         self.machine = self.consensus.machine
         backups = BackupStore(self.store)
         members = tuple(Member(name, "", "") for name in ("n1", "n2"))
-        membership = Membership("c" * 32, members, (), level=5, store=backups.identify("c" * 32, None))
+        membership = Membership("c" * 32, members, (), level=PROTOCOL, store=backups.identify("c" * 32, None))
         values = ValueStore(backups, self._run, lambda: membership, enabled=True, cache_bytes_max=0)
         self.service = KVService(
             self.consensus,

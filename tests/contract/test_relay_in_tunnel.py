@@ -1,4 +1,4 @@
-"""From level 6 on, a follower relays over the Raft connection. The leader's client URL leads nowhere."""
+"""A follower relays over the Raft connection. The leader's client URL leads nowhere."""
 
 from __future__ import annotations
 

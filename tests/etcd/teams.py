@@ -18,8 +18,8 @@ from tests.etcd.peers import Caller
 
 
 @pytest.fixture
-async def node(level: int) -> AsyncIterator[Node]:
-    node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api(), level=level)
+async def node() -> AsyncIterator[Node]:
+    node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     yield node
     await node.close()
 

@@ -119,7 +119,7 @@ async def test_every_member_serves_clients_with_the_certificates_of_cfssl(tmp_pa
         clients = [Client(cluster.api_port(name), certificates.ca, pair) for name in cluster.names]
         for client in clients:
             stack.push_async_callback(client.close)
-            await client.succeed("Alarm")  # This needs the leader, and so waits for level 6 on a follower.
+            await client.succeed("Alarm")  # This needs the leader, so it waits for an election.
         lease = (await clients[0].succeed("LeaseGrant", TTL=600)).ID
         await clients[0].succeed("UserAdd", name="root", password="root")
         await clients[1].succeed("UserGrantRole", user="root", role="root")

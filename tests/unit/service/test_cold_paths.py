@@ -22,7 +22,6 @@ from raftkv.errors import (
 from raftkv.kv import record
 from raftkv.kv.operations import Append, Compare, Delete, DeletePrefix, Get, GetRange, Put, Transaction
 from raftkv.kv.operations.values import (
-    AbandonUpload,
     PutReference,
     ReserveObject,
     SetThresholds,
@@ -327,7 +326,7 @@ async def test_a_member_announces_that_it_has_added_or_dropped_a_mirror(monkeypa
     service = await cold_service({})
     jobs, _ = await start_jobs(service, monkeypatch)
     store, objects = service.values, service.machine.objects
-    store.level, store.retention.announcement.return_value = service.leadership.level, None
+    store.retention.announcement.return_value = None
     for mirror, store_id in (("file:///mirror", "id"), ("", "")):
         store.stores = Mock(
             own=Mock(url="file:///own"), own_id=store_id, mirror=Mock(url=mirror) if mirror else None
@@ -361,13 +360,10 @@ async def test_a_large_value_never_comes_into_memory() -> None:
         record.value(await service.queries.lookup(b"a", deadline_in(5)))
 
 
-@pytest.mark.parametrize(
-    ("level", "garbage_bytes"), [(AbandonUpload.since - 1, 100), (AbandonUpload.since, 7)]
-)
 @in_virtual_time
-async def test_an_unused_upload_becomes_garbage_at_every_level(level: int, garbage_bytes: int) -> None:
-    service = await cold_service({}, level=level)
+async def test_the_received_part_of_an_unused_upload_becomes_garbage() -> None:
+    service = await cold_service({})
     async with reserve(service, 100, deadline=deadline_in(5)) as reservation:
         reservation.received = 7
     await settle()
-    assert service.machine.objects.garbage_bytes == garbage_bytes
+    assert service.machine.objects.garbage_bytes == 7

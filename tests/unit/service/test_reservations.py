@@ -10,7 +10,6 @@ from raftkv.errors import CommitTimeout, NoLeader, Overloaded, QuotaExceeded, Re
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm
 from raftkv.kv.operations.values import SetValueMode
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import reservations
 from raftkv.service.reservations import RESERVATION_S, Reservation, reserve
 from raftkv.system.clock import deadline_in
@@ -21,7 +20,6 @@ class Service:
 
     def __init__(self, *errors: Exception) -> None:
         self.machine, self.errors, self.now_ms = Machine(), list(errors), 0
-        self.leadership = SimpleNamespace(level=PROTOCOL)
         self.writes = SimpleNamespace(write_own=lambda command, done: self.apply(command))
         self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0))
         self.apply(SetValueMode("on"))

@@ -1,3 +1,0 @@
-from tests.contract.conftest import level
-
-__all__ = ["level"]
