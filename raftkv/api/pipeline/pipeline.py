@@ -99,9 +99,8 @@ from raftkv.errors import (
 from raftkv.kv.operations import Put
 from raftkv.kv.record import Record, is_reference
 from raftkv.model import Applied
-from raftkv.service.consensus import Consensus
 from raftkv.service.kv_service import LONG_BYTES, KVService
-from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.reads.barrier import LINEARIZABLE, check_started, is_starting
 from raftkv.service.writes.dispatch import ForwardedIntake
 from raftkv.system.clock import seconds_until
 
@@ -110,7 +109,7 @@ log = logging.getLogger("raftkv.http")
 CLIENT_CLOSED: Final = 499  # The audit log has this status for a request without a response, as nginx does.
 # With more reads at the barrier, a prefetch's extra lookup costs more time than it saves.
 PREFETCHES_MAX: Final = 4
-HISTORY_POLL_S: Final = 0.01  # the interval between checks of `_awaits_history`
+STARTING_POLL_S: Final = 0.01  # how often a write checks whether the node is still starting
 
 # A function that returns the coroutine. A coroutine object would never be awaited if its task were cancelled
 # before it starts.
@@ -313,7 +312,7 @@ class Pipeline(RequestPipeline):
             )
             # A forbidden command takes the fast path whatever its size. A client of `/v1/multiplex` can see
             # which path a request took, and could otherwise learn how many keys a forbidden range has.
-            return (is_short or is_forbidden(request, command)) and not _awaits_history(consensus)
+            return (is_short or is_forbidden(request, command)) and not is_starting(consensus.machine)
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision  # It may have to wait until this is applied here.
             return revision is None or revision <= self.service.machine.revision
@@ -590,12 +589,6 @@ def _instead_of_relay(request: Request, error: NotLeader) -> Response | None:
     return error_response(request, error) if routing == "local" else _redirect(request, error)
 
 
-def _awaits_history(consensus: Consensus) -> bool:
-    """Whether this node has yet to apply the entry that enables the history.
-    That happens just after a start, and the node would then reject every write but a plain put."""
-    return consensus.machine.open_history.window is None
-
-
 async def _serve_with_leader(request: Request) -> Response | Streamed:
     """Runs the handler, and lets the request wait out an election or a leadership transfer.
 
@@ -607,10 +600,11 @@ async def _serve_with_leader(request: Request) -> Response | Streamed:
     consensus, effect = request.pipeline.service.consensus, request.route.effect
     if effect == "write" and consensus.leadership_moves:
         await consensus.wait_for_leader(deadline=request.deadline)
-    while effect == "write" and _awaits_history(consensus) and seconds_until(request.deadline):
-        if consensus.leadership.leader is None:
-            break
-        await asyncio.sleep(HISTORY_POLL_S)
+    # Without a leader, the handler reports that instead.
+    while effect == "write" and is_starting(consensus.machine) and consensus.leadership.leader is not None:
+        await asyncio.sleep(STARTING_POLL_S)
+        if not seconds_until(request.deadline):
+            check_started(consensus.machine)
     while True:
         try:
             return await request.serve()

@@ -23,10 +23,7 @@ from raftkv.kv.operations import Command, Condition, Fenced, Idempotency, KeyWri
 from raftkv.kv.operations.values import PutReference
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
-from raftkv.levels import (
-    LEVEL_MIN,
-    RELEASE_OF_LEVEL,
-)
+from raftkv.levels import LEVEL_MIN, RELEASE_OF_LEVEL
 from raftkv.model import Applied, Result
 from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
@@ -125,11 +122,15 @@ def prepare(
     if is_checked:
         permit(request, command)
     if type(command) is not Put:  # Every release supports a plain put, and it names no lease.
-        check_history_and_leases(request, command)
+        if (level := command.level) > LEVEL_MIN:
+            check_level(request, level)
+        for lease in set(command.leases()):
+            permit_lease(request, lease)
     return command if key is None else _under_key(request, command, key, extra, requested, ttl_ms)
 
 
 def check_level(request: Request, level: int) -> None:
+    """Raises NotReady unless every member supports this protocol level."""
     if level > request.service.leadership.level:
         release = f"raftkv {RELEASE_OF_LEVEL[level]}" if level in RELEASE_OF_LEVEL else "a later release"
         message = f"this needs {release} on every member: upgrade all members first"
@@ -204,15 +205,6 @@ def _explain_unknown_holder(request: Request, error: LockLost) -> None:
             f"nothing was written: the fencing token cannot be checked, because more than {LOCK_KEYS_MAX:,} "
             "keys are under the lock's name; use a lock name with fewer keys below it",
         )
-
-
-def check_history_and_leases(request: Request, command: Command) -> None:
-    """Raises NotReady while a member's release may not support the command, and Forbidden if the caller may
-    not use one of its leases."""
-    if command.level > LEVEL_MIN:
-        check_level(request, command.level)
-    for lease in set(command.leases()):
-        permit_lease(request, lease)
 
 
 def fenced(request: Request, command: Command) -> Command:

@@ -4,6 +4,11 @@ Every read is served from the node's own memory, so consistency is only a questi
 read waits until the node has applied all that the leader had committed when the read arrived
 (`raft/requests/read_index.py`), unless it holds a read lease. A stale read waits only if it demands a
 revision that the node has not applied yet. It can also limit the age of the data.
+
+A node *is starting* until it has applied a leader's first commands (`raft/requests/first_commands.py`), which
+begin the revision history and the state machine's current rules. That takes a moment in a new cluster, and on
+a node that replays its log or opens older data. Meanwhile its keys can be read. Anything else waits, or is
+rejected with NotReady.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ from functools import partial
 from typing import Literal
 
 from raftkv.errors import NotReady, Overloaded, RaftkvError, TooStale
+from raftkv.kv.machine import Machine
 from raftkv.service.consensus import Consensus
 from raftkv.service.shares import Shares
 from raftkv.system.clock import Deadline
@@ -36,6 +42,16 @@ class Freshness:
 
 
 LINEARIZABLE = Freshness()
+
+
+def is_starting(machine: Machine) -> bool:
+    return machine.open_history.has_legacy_rules
+
+
+def check_started(machine: Machine) -> None:
+    """Raises NotReady while the node is starting."""
+    if is_starting(machine):
+        raise NotReady("this node is still starting; try again shortly")
 
 
 class Reads:

@@ -16,6 +16,7 @@ from raftkv.kv.history.past import Past
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record, offloaded_bytes
 from raftkv.kv.table import Table
+from raftkv.service.reads.barrier import check_started
 
 STEPS_AT_ONCE = 16  # This many history segments, of 1,024 changes each, take about a millisecond.
 
@@ -27,18 +28,10 @@ class ChangeAt(NamedTuple):
     change: Change
 
 
-def check_has_history(machine: Machine) -> None:
-    """Raises NotReady if no history is kept."""
-    if machine.history.window is None:
-        raise NotReady(
-            "the cluster keeps no history yet: it begins when every member runs a release that supports it"
-        )
-
-
 def check_revision(machine: Machine, revision: int, start: Key, end: Key | None) -> int:
     """Returns the revision at which to read [start, end). Raises Compacted, BadRequest for a future revision,
-    and NotReady if no history is kept."""
-    check_has_history(machine)
+    and NotReady while the node is starting."""
+    check_started(machine)
     if revision > machine.revision:
         raise BadRequest(
             f"revision {revision} does not exist yet: the current revision is {machine.revision}"
@@ -48,14 +41,14 @@ def check_revision(machine: Machine, revision: int, start: Key, end: Key | None)
 
 def check_after(machine: Machine, revision: int, start: Key, end: Key | None, *, linearizable: bool) -> int:
     """Checks that the changes in [start, end) after `revision` are available, and returns where they begin.
-    Raises Compacted, and NotReady if no history is kept.
+    Raises Compacted, and NotReady while the node is starting.
 
     A client that wants every change passes revision 0, although a new cluster begins at revision 1.
 
     After a linearizable read, this node has every revision that a client can have seen. A higher revision
     must come from another history, such as the one before a restore, so it is reported as Compacted.
     """
-    check_has_history(machine)
+    check_started(machine)
     history = machine.history
     if not revision and history.is_whole:
         return history.floor

@@ -284,8 +284,7 @@ def copy_of_items(machine: Machine) -> Machine:
     """Returns a machine for another thread that has the same items, but no history and no leases."""
     copy = Machine()
     copy.revision = machine.revision
-    if not machine.has_legacy_rules:
-        copy.open_history.end_legacy_rules(log_time_ms=0)
+    copy.open_history.end_legacy_rules(log_time_ms=0)  # They limit the keys that a transaction reads.
     copy.items.copy_from(machine.items)
     return copy
 

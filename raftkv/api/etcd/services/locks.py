@@ -22,10 +22,11 @@ from raftkv.api.etcd.errors import (
     EtcdError,
 )
 from raftkv.api.pipeline import time_slices
+from raftkv.api.pipeline.authorization import permit_lease
 from raftkv.api.pipeline.leases import acquire_lock, random_lease_id
 from raftkv.api.pipeline.reader import PrefixView, Reader
 from raftkv.api.pipeline.request import Request
-from raftkv.api.pipeline.writes import check_history_and_leases, write
+from raftkv.api.pipeline.writes import write
 from raftkv.api.wire.parsing import check_key, check_value
 from raftkv.backup.tiered.resolver import stream_deadline
 from raftkv.errors import Compacted, Draining, NoLeader, NotLeader
@@ -83,11 +84,9 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
         owner=request.caller.id,
         forwards=request.may_forward,
     )
-    claim = LeasedPut(lock_request.key, lock_request.value, lease=lock_request.lease)
     claims = Reader(request).prefix(prefix)  # As in etcd, a contender must be allowed to read the others.
+    permit_lease(request, lock_request.lease)
     try:
-        if request.service.leadership.leader is not None:  # otherwise the request waits for one
-            check_history_and_leases(request, claim)
         return await acquire_lock(request, claims, lock_request)
     except NotLeader:  # The request will be relayed to the leader.
         request.restart_deadline(RELAYED_WAIT_S)

@@ -54,8 +54,7 @@ from raftkv.kv.history.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads.barrier import LINEARIZABLE
-from raftkv.service.reads.past import check_has_history
+from raftkv.service.reads.barrier import LINEARIZABLE, is_starting
 from raftkv.service.watch_feeds import Feed, Range, Revision
 from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import Watches
@@ -94,7 +93,7 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
     As in etcd, a node without a leader still serves a stream that does not require one. Raises NoLeader, or
     an error after which the client tries another node.
     """
-    if service.consensus.keeps_up and _has_history(service):
+    if service.consensus.keeps_up and not is_starting(service.machine):
         return
     deadline = deadline_in(LEADER_WAIT_S)
     while seconds_until(deadline):
@@ -104,19 +103,13 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
             if not service.consensus.expects_leader:
                 break
         else:
-            if _has_history(service):
+            if not is_starting(service.machine):
                 return
         await asyncio.sleep(LEADER_RETRY_S)
     if wants_leader and not service.consensus.expects_leader:
         raise NoLeader("the stream requires a leader, but no leader is known to this node")
-    if not _has_history(service):
+    if is_starting(service.machine):
         raise EtcdError(STALE_MEMBER)
-
-
-def _has_history(service: KVService) -> bool:
-    """Whether this node has applied the entry that enables the revision history. A new cluster can serve
-    reads shortly before that."""
-    return service.machine.history.window is not None
 
 
 class WatchStream:
@@ -230,7 +223,6 @@ class WatchStream:
         if message.watch_id and message.watch_id in self._specs:
             raise EtcdError(DUPLICATE_WATCH)
         watched = self._open_range(start, end)
-        check_has_history(self._service.machine)
         if self._state is _State.RESPONDING:
             self._charge.add([(start, end)])
         return watched

@@ -18,7 +18,8 @@ from raftkv.kv.history.history import EXPIRED, Change
 from raftkv.kv.operations import Compact
 from raftkv.kv.operations.history import HistoryKept
 from raftkv.model import key_fields
-from raftkv.service.reads.past import check_after, check_has_history, size_of
+from raftkv.service.reads.barrier import check_started
+from raftkv.service.reads.past import check_after, size_of
 
 
 def open_range(request: Request) -> RangeView:
@@ -60,7 +61,7 @@ async def get_history(request: Request) -> Response:
     await no_body(request)
     await read_barrier(request)
     machine = request.service.machine
-    check_has_history(machine)
+    check_started(machine)
     revision, oldest = machine.revision, machine.history.floor
     after, bytes_max = request.query.get("after"), request.service.list_bytes_max
     if after is not None:

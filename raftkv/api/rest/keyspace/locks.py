@@ -34,7 +34,6 @@ from raftkv.kv.operations.leases import LeaseEnded
 from raftkv.model import Item, key_fields
 from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.locks import LockRequest, ResumePolicy
-from raftkv.service.reads.past import check_has_history
 
 LEASE_DIGITS_MAX: Final = 16  # A claim's key ends with its lease id in hexadecimal.
 # These two keep one lock from filling a page.
@@ -68,7 +67,6 @@ async def take_lock(request: Request) -> Response:
     request.extend_deadline(wait_s)  # The client has asked to wait that long, beyond its timeout.
     if not request.may_forward:
         request.service.check_leads()
-    check_has_history(request.service.machine)
     if body.lease is UNSET:
         _recognize_replay(request, key, value)
     lock_request = LockRequest(

@@ -49,7 +49,8 @@ from raftkv.kv.record import Record
 from raftkv.kv.table import TableView
 from raftkv.net.tls.transports import secured
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads.past import check_after, check_has_history
+from raftkv.service.reads.barrier import check_started
+from raftkv.service.reads.past import check_after
 from raftkv.service.reads.watch_start import WatchStart
 from raftkv.service.watch_feeds import Feed, Range, Revision
 from raftkv.service.watchers import TakeResult
@@ -86,7 +87,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     await no_body(request)
     await read_barrier(request)
     machine = request.service.machine
-    check_has_history(machine)
+    check_started(machine)
     _check_capacity(request, ((start, end),))
     request.revision = machine.revision
     name_cluster(request)

@@ -10,7 +10,7 @@ import pytest
 from raftkv.backup.tiered.garbage import GRACE_MS, Holds
 from raftkv.errors import Compacted, NotReady
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Compact, KeepHistory, Put
+from raftkv.kv.operations import BeginTerm, Compact, Put
 from raftkv.kv.operations.values import HoldObjects
 from raftkv.service.reads import past
 from raftkv.service.reads.exports import Exports
@@ -22,7 +22,7 @@ from tests.unit.service.watches import write
 def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     monkeypatch.setattr(past, "STEPS_AT_ONCE", 1)
     machine = Machine()
-    write(machine, KeepHistory(1_000, 1 << 20, 3_600_000, 0), Put(b"a", b""), Put(b"b", b""))
+    write(machine, BeginTerm(1_000, 1 << 20, 3_600_000, 0), Put(b"a", b""), Put(b"b", b""))
     return machine
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftkv.api.rest.keyspace.ranges import ListedRange
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Delete, GetRange, KeepHistory, Put
+from raftkv.kv.operations import BeginTerm, Delete, GetRange, Put
 from raftkv.service.reads import scans
 
 KEYS = st.text("ab/", min_size=1, max_size=5).map(str.encode)
@@ -30,7 +30,7 @@ def apply(machine, command):
 
 def filled(keys):
     machine = Machine()
-    apply(machine, KeepHistory(100_000, 1 << 30, 10**9, 0))
+    apply(machine, BeginTerm(100_000, 1 << 30, 10**9, 0))
     for key in sorted(keys):
         apply(machine, Put(key, b"v"))
     return machine
