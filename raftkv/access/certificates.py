@@ -45,7 +45,7 @@ class Certificate:
 
     @property
     def common_name(self) -> str:
-        return self.names[0] if self.names else ""  # An attestation from 0.2.0 may have no name at all.
+        return self.names[0]
 
     @property
     def identities(self) -> list[tuple[str, str]]:

@@ -200,7 +200,7 @@ class _AddressCheck:
             message = f"the client URL of {member.name}, {member.client_url}, does not work: {error}"
             if error.kind is Failure.DISTRUST:
                 self._findings.warnings.append(
-                    f"{message} (Only members running 0.2.0 or older need this to work.)"
+                    f"{message} (Members do not use this URL. Check that it works for clients.)"
                 )
             else:
                 rejection = "" if self._credentials is None else self._credentials.expected_rejection

@@ -112,7 +112,7 @@ def test_scripts_never_insert_text_as_markup() -> None:
     assert [name for name in FILES if unsafe_apis.search((STATIC_DIR / name).read_text())] == []
 
 
-async def test_the_api_pages_keep_their_released_policies(http: Http) -> None:
-    policy = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
+async def test_the_api_pages_may_only_run_their_script(http: Http) -> None:
+    policy = "default-src 'none'; script-src 'unsafe-inline'"
     for path, suffix in (("/docs", ""), ("/console/reference", "; frame-ancestors 'none'")):
         assert (await http("GET", path)).headers["content-security-policy"] == policy + suffix

@@ -42,7 +42,7 @@ export function describeBackup(status) {
 
 /** A job that only fails because the backup store does is not at fault. */
 function describeFailing({ problem_groups: groups }, alarm) {
-  return groups?.every(({ cause }) => cause !== alarm) ? 'waiting for the backup store' : failing();
+  return groups.every(({ cause }) => cause !== alarm) ? 'waiting for the backup store' : failing();
 }
 
 function describeMirror(status) {

@@ -112,7 +112,7 @@ class TokensView extends Part {
       return write('DELETE', path);
     });
     if (revoked)
-      this.say(`Revoked ${[token, ...(revoked.dependents ?? [])].map(({ name }) => name).join(', ')}.`, 'good');
+      this.say(`Revoked ${[token, ...revoked.dependents].map(({ name }) => name).join(', ')}.`, 'good');
     await this.feed.refresh();
   }
 

@@ -153,7 +153,7 @@ class ApiServer:
         route              what a follower does with writes by default: forward, redirect or local
         node_samples       further metrics to export
         tasks_only         turns off the fast path of HTTP/1.1, which changes no response
-        security           TLS and `--auth`.
+        security           TLS and `--auth`
         issuers            verifies the identities of clients
         attestations       lets members vouch for a client's certificate when they relay a request
         sign_ins           issues and verifies the expiring tokens of users with a password

@@ -35,7 +35,6 @@ from raftkv.kv.image import Image
 from raftkv.kv.leases import Lease
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Get, GetRange, Put
-from raftkv.kv.operations.locks import has_own_lease
 from raftkv.kv.operations.operation import ALL_KEYS, Rights
 from raftkv.kv.operations.queues import WorkerOperation
 from raftkv.kv.prefixes import prefix_end
@@ -388,9 +387,6 @@ class LockView(View):
         self.recheck()
         claim = self._request.service.lock_queues.claim(self.start, token)
         return None if claim is None else replace(claim.item, value=b"", reference=None)
-
-    def has_own_lease(self, claim: Item) -> bool:
-        return has_own_lease(self.machine, claim.key, claim.lease)
 
     async def was_released(self, token: int) -> bool:
         return await lock_queue.was_released(self.machine, self.start, token)

@@ -431,11 +431,6 @@ class Request:
         return self.body_reader
 
     @property
-    def owner(self) -> str:
-        """The id of the token that owns the idempotency key. It is empty without a token."""
-        return self.caller.id
-
-    @property
     def client(self) -> str:
         """Who is charged for the request: the token's id, or without a token the client's address."""
         return self.caller.id or self.connection.who

@@ -143,16 +143,15 @@ def _under_key(
     """Adds the idempotency key and the fingerprint. For a large write, this runs in a worker thread."""
     if requested is not None:
         requested = fenced(request, requested)
-    acknowledged = parse_acknowledged(request.headers, key)
     is_fenced = type(command) is not Put and (type(command) is Fenced or any(command.leases()))
     return keyed(
         command,
         key,
         extra,
         requested,
-        owner=request.owner,
+        owner=request.caller.id,
         ttl_ms=ttl_ms,
-        acknowledged=acknowledged,
+        acknowledged=parse_acknowledged(request.headers, key),
         is_fenced=is_fenced,
     )
 

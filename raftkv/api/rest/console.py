@@ -42,10 +42,7 @@ FORWARDING_PAGE = """<!doctype html>
 <script>location.replace("{target}" + location.hash.slice(1))</script>
 <a href="{target}">Continue to the console</a>
 """
-# The page needs only its script, but the other directives stay, because earlier releases sent them.
-FORWARDING_POLICY = (
-    "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
-)
+FORWARDING_POLICY = "default-src 'none'; script-src 'unsafe-inline'"
 # The console's links are relative, so that it works under a proxy's sub-path. They resolve correctly only
 # from `/`, so these names under `/console/` forward there.
 ALIASES = {PAGE: "../#", "reference": "../#/reference/"}

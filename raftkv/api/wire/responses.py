@@ -68,7 +68,7 @@ STATUS_LINES = {status: f"HTTP/1.1 {status} {reason(status)}\r\n" for status in 
 
 def item_response(item: Item) -> Response:
     """Returns a raw value. It is sandboxed because a client chose its content and type, so a browser must not
-    run it as a page of this node. The type is validated again, since older releases stored types with line
+    run it as a page of this node. The type is validated again, since stored data may have a type with line
     breaks."""
     kind = item.content_type
     headers = (

@@ -249,8 +249,7 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     if 1 < message.revision == history.floor == service.machine.revision:  # A restore has left no history.
         return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):
-        is_below_floor = 0 < message.revision <= history.floor
-        if is_below_floor:
+        if 0 < message.revision <= history.floor:
             # The command will fail, but the state machine notes the attempt for the alarm `history_cut`,
             # which reports that automatic compaction got ahead of the client's.
             with suppress(Compacted):

@@ -241,8 +241,8 @@ class _Translator:
         self._operations_left = operations_total_max(self._limits)  # This includes compares, at any depth.
         self._may_have_duplicates = False  # Some branch has two operations, so it may write a key twice.
         # Operations on one key are cheaper than the equivalent ranges. But a retry under an idempotency key
-        # is recognized by a digest of its command. That must match the digest from earlier releases, which
-        # always used ranges.
+        # is recognized by a digest of its command. The stored digests are those of commands with ranges, so
+        # such a request must use ranges too.
         self._prefers_keys = "Idempotency-Key" not in request.head.headers
 
     def translate(self, message: TxnRequest) -> RangeTransaction:

@@ -361,9 +361,7 @@ def encoding_of(stream: Stream) -> str:
 
 def _is_safe_to_repeat(request: Request, response: Response) -> bool:
     """Whether a call that has failed is a read, or a write that was certainly not applied."""
-    if request.endpoint.effect != "write":
-        return True
-    return is_not_applied(response)
+    return request.endpoint.effect != "write" or is_not_applied(response)
 
 
 def send_status(stream: Stream, status: Status, *, may_retry: bool) -> None:

@@ -45,7 +45,7 @@ from raftkv.api.wire.http2.frames import PAYLOAD_BYTES_MAX
 from raftkv.api.wire.http2.streams import GRPC_CONTENT_HEADERS, Stream
 from raftkv.api.wire.problems import NotImplementedHere, StreamEnded
 from raftkv.api.wire.responses import Response
-from raftkv.errors import BadRequest, Draining, Forbidden, NoLeader, NotLeader, RaftkvError
+from raftkv.errors import BadRequest, Draining, Forbidden, NoLeader, RaftkvError
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.reads.barrier import LINEARIZABLE
 
@@ -273,14 +273,11 @@ async def _send_responses(watching: WatchStream, stream: Stream) -> None:
 
 
 async def _renew_batch(request: Request, batch: list[bytes]) -> list[bytes]:
-    """Returns a framed response for each request. Returns an empty list if the requests have to be relayed to
-    the leader one by one, because a member runs an old release, in which only the leader can renew."""
+    """Returns a framed response for each request."""
     requests = [_decode(LeaseKeepAliveRequest, message) for message in batch]
     request.restart_deadline(request.timeout_s)
     try:
         responses = await leases.keep_alive_batch(request, requests)
-    except NotLeader:
-        return []
     except Forbidden as error:
         audit_denial(request, error)
         raise

@@ -1,4 +1,4 @@
-"""An *exchange* is one request to the leader and its response, independent of the transport."""
+"""An *exchange* is one request to the leader and its response."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from raftkv.api.wire.pause_detector import PAUSE_THRESHOLD_S
 from raftkv.api.wire.responses import JSON, Response
 from raftkv.system.clock import now_s
 
-CONNECT_S: Final = 1.0  # The leader may be gone, so it is looked up again after this time.
 # The leader's headers that the client gets, besides Content-Type. This node generates all others.
 HEADERS_RETURNED: Final = (
     "Allow",

@@ -1,8 +1,8 @@
 """Sends one request to the current leader, and reports truthfully whether it may have arrived.
 
-The request normally goes through a tunnel in the Raft connection (`node/peers/tunnel.py`). Tunnels don't use
-aiohttp, because importing it would delay a node's first relayed request by a quarter of a second or more, and
-would cost every follower memory.
+The request goes through a tunnel in the Raft connection (`node/peers/tunnel.py`). Tunnels don't use aiohttp,
+because importing it would delay a node's first relayed request by a quarter of a second or more, and would
+cost every follower memory.
 """
 
 from __future__ import annotations
@@ -55,17 +55,11 @@ class Leader:
     def exchange(self, method: str, target: str, headers: Mapping[str, str], body: Body) -> Exchange:
         """Prepares a request. Raises NoLeader."""
         leadership = self._service.leadership
-        if leadership.leader is None or leadership.leader_url is None:
+        if leadership.leader is None:
             raise unreachable()
         # This header keeps the receiver from relaying the request again.
         headers = {**headers, "Raftkv-Forwarded-By": self._service.name}
-        return Exchange(
-            leader=leadership.leader,
-            method=method,
-            target=target,
-            headers=headers,
-            body=body,
-        )
+        return Exchange(leader=leadership.leader, method=method, target=target, headers=headers, body=body)
 
     def exchange_for(self, request: Request, body: Body) -> Exchange:
         """Prepares a client's request, and leaves its audit to the leader. Raises NoLeader."""

@@ -217,10 +217,7 @@ def _store(request: Request) -> ValueStore:
     if values is None:
         raise NotReady("large values require a backup store, but this node was started without --snapshots")
     if objects.mode != "on" or not values.ready:
-        raise NotReady(
-            "tiered storage is not active yet: all members must be upgraded and able to reach the backup "
-            "store"
-        )
+        raise NotReady("tiered storage is not active yet: all members must be able to reach the backup store")
     return values
 
 

@@ -52,8 +52,8 @@ async def keep_lease(request: Request) -> Response:
 
 
 def _claim_to_check(request: Request, lease: int) -> tuple[bytes, int] | None:
-    """Returns the claim's key and fencing token. They come from headers because nodes before 0.10.0 would
-    reject a renewal with an unknown parameter. A proxy that drops one of them must not fail the renewal."""
+    """Returns the claim's key and fencing token. A proxy that drops one of their headers must not fail the
+    renewal."""
     name, token = request.headers.get("Raftkv-Lock-Name"), request.headers.get("Raftkv-Lock-Token")
     if token is not None and not re.fullmatch(r"[0-9]{1,20}", token):
         raise BadRequest("header Raftkv-Lock-Token: must be a fencing token, such as 57")

@@ -167,7 +167,7 @@ class ListedRange:
 
     def _hash(self) -> bytes:
         parts: list[object] = [self.prefix, self.start, self.end, self.delimiter]
-        # Other lists omit these fields, so that their cursors stay compatible with older releases.
+        # Other lists omit these fields. The hash must not change, because a cursor may come from any member.
         if self.glob is not None or self.descending:
             parts += [None if self.glob is None else self.glob.pattern, self.descending]
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=8).digest()

@@ -165,7 +165,7 @@ EXAMPLES: Final[dict[type, Any]] = {
         "ready_reason": "",
         "started": True,
         "draining": False,
-        "protocol_level": 1,
+        "protocol_level": 13,
         "unfit": [],
         "cluster_secrets": 1,
         "disk_key": None,
