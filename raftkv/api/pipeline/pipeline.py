@@ -39,7 +39,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, cast
@@ -98,7 +98,7 @@ from raftkv.errors import (
 )
 from raftkv.kv.operations import Put
 from raftkv.kv.record import Record, is_reference
-from raftkv.model import Applied
+from raftkv.service.consensus import WriteOutcome
 from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads.barrier import LINEARIZABLE, check_started, is_starting
 from raftkv.service.writes.dispatch import ForwardedIntake
@@ -336,7 +336,7 @@ class Pipeline(RequestPipeline):
             forward=request.may_forward,
         )
 
-    def _written(self, request: Request, plan: Write, outcome: Sequence[Applied] | RaftkvError) -> None:
+    def _written(self, request: Request, plan: Write, outcome: WriteOutcome) -> None:
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
             return

@@ -39,10 +39,10 @@ from raftkv.kv.operations.queues import (
 from raftkv.kv.queues import JobKeys
 from raftkv.model import Applied, Result
 from raftkv.raft.requests.proposals import Done
+from raftkv.service.consensus import WriteOutcome
 from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.queue_waiters import Worker
 from raftkv.service.reads.barrier import LINEARIZABLE
-from raftkv.service.writes.dispatch import Outcome
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.system.futures import outcome_of
 
@@ -246,7 +246,7 @@ class JobRequest:
             raise ConnectionResetError("the client is gone")
         return applied
 
-    def _applied(self, done: Done, outcome: Outcome) -> None:
+    def _applied(self, done: Done, outcome: WriteOutcome) -> None:
         """Releases a job whose client has left. As a callback, it also runs if the request was canceled."""
         result = None if isinstance(outcome, RaftkvError) else outcome[0].result
         if isinstance(result, JobClaimed) and self._request.body.abandoned():
@@ -261,7 +261,7 @@ class JobRequest:
         command = replace(self._undoing(claimed), unless_repeated=True)
         writes = self._request.service.writes
 
-        def ended(outcome: Outcome) -> None:
+        def ended(outcome: WriteOutcome) -> None:
             if isinstance(outcome, OutOfSpace):
                 writes.write_own(replace(command, is_out_of_space=True), lambda _: None)
 

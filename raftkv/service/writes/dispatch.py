@@ -4,7 +4,7 @@
 those of the leader's own clients. Nothing awaits between `write_soon` and the handoff to consensus, so a
 caller's writes are proposed in call order.
 
-Every write enters through `Writes.write_soon`, and takes one of three paths:
+Every write passes through `Writes._dispatch`, and takes one of three paths:
 
     _forward    A follower sends it to the leader, and completes it once it has applied it.
     _replay     Its idempotency key has an outcome already, which is the response.
@@ -36,10 +36,9 @@ from raftkv.errors import (
 from raftkv.kv.operations import Command, Forwarded, Idempotency
 from raftkv.kv.operations.operation import may_need_values
 from raftkv.kv.operations.values import WithValues
-from raftkv.model import Applied
 from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.raft.requests.proposals import Done
-from raftkv.service.consensus import Consensus
+from raftkv.service.consensus import Consensus, WriteOutcome
 from raftkv.service.writes.admission import Admission, Admitted, size_of
 from raftkv.service.writes.idempotency import keys_of
 from raftkv.service.writes.offloaded import Attempt, OffloadedWrites, Throttle
@@ -53,8 +52,8 @@ OWN_WRITE_S = 5.0  # the timeout of a write that no client waits for
 
 log = logging.getLogger("raftkv.service")
 
-Outcome = Sequence[Applied] | RaftkvError
-GroupDone = Callable[[int, int, Outcome], None]  # the offset of a group of commands, its size, its outcome
+# Gets the offset of a group of commands, its size and its outcome.
+GroupDone = Callable[[int, int, WriteOutcome], None]
 Authorize = Callable[[str, Command], None]  # raises unless the token with that id may run the command
 
 
@@ -86,7 +85,7 @@ class NextWrite:
     def __init__(self) -> None:
         self.revision: int | None = None
 
-    def ended(self, done: Done, outcome: Outcome) -> None:
+    def ended(self, done: Done, outcome: WriteOutcome) -> None:
         if not isinstance(outcome, RaftkvError) and not outcome[0].replayed:
             self.revision = getattr(outcome[0].result, "revision", None)
         done(outcome)
@@ -152,8 +151,6 @@ class Writes:
         size_bytes: int = 0,
         owner: str = "",
         forward: bool = False,
-        origin: Origin | None = None,
-        pipelined: bool = False,
     ) -> int:
         """Proposes as many leading commands as fit in one batch, and returns their number.
 
@@ -162,9 +159,6 @@ class Writes:
         - `size_bytes` is the total of all commands.
         - `owner` is the id of the caller's token, empty without one, or `NODE_OWNER`.
         - With `forward`, a follower sends the first command to the leader instead of raising NotLeader.
-        - `origin` is set on the leader, for commands that a follower has forwarded.
-        - A `pipelined` command must not be overtaken by later ones. So if it turns out to need offloaded
-          values, it is not proposed again with them.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied). On a
@@ -173,12 +167,87 @@ class Writes:
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
         Draining, OutOfSpace, BadRequest (not applied), or InFlight (unknown).
         """
-        # The node that the client is connected to fetches offloaded values and throttles writes, so the
-        # leader skips both for a forwarded write. `objects.mode` is the mode of tiered storage.
-        if origin is None and self._consensus.machine.objects.mode != "off":
-            if not pipelined and any(map(may_need_values, commands)):
+        if self._consensus.machine.objects.mode != "off":  # This is the mode of tiered storage.
+            if any(map(may_need_values, commands)):
                 return self._write_offloaded(commands, done, deadline, owner=owner, forward=forward)
             done = self.throttle.delaying(commands[0], done, deadline)
+        return self._dispatch(commands, done, deadline, size_bytes, owner, forward, None)
+
+    def write_own(self, command: Command, done: Done, deadline: Deadline | None = None) -> None:
+        """Proposes or forwards a command on this node's own authority. `done` also gets a rejection."""
+        try:
+            self._write_one(
+                command, done, deadline or deadline_in(OWN_WRITE_S), owner=NODE_OWNER, forward=True
+            )
+        except RaftkvError as error:
+            done(error.bare())
+
+    def write_all(
+        self,
+        commands: Sequence[Command],
+        done: GroupDone,
+        *,
+        deadline: Deadline,
+        size_bytes: int,
+        owner: str = "",
+        forward: bool = False,
+        origin: Origin | None = None,
+        pipelined: bool = False,
+    ) -> None:
+        """Like `write_soon`, but continues until all commands are taken, and calls `done` once for each
+        group. Never raises.
+
+        - `origin` is set on the leader, for commands that a follower has forwarded. That follower fetches
+          their offloaded values and throttles them.
+        - A `pipelined` command must not be overtaken by later ones. So if it turns out to need offloaded
+          values, it is not proposed again with them.
+        """
+        start = 0
+        offered_max = len(commands)
+        while start < len(commands):
+            group = _Group(done, start)
+            alone = forward and self._consensus.forwards_writes  # A follower takes one at a time.
+            offered = commands[start : start + (1 if alone else offered_max)]
+            try:
+                size = size_of(offered) if alone or start else size_bytes
+                ended: Done = group.ended
+                if origin is None and not pipelined:
+                    group.count = self.write_soon(
+                        offered, ended, deadline=deadline, size_bytes=size, owner=owner, forward=forward
+                    )
+                else:
+                    if origin is None and self._consensus.machine.objects.mode != "off":
+                        ended = self.throttle.delaying(offered[0], ended, deadline)
+                    group.count = self._dispatch(offered, ended, deadline, size, owner, forward, origin)
+            except RaftkvError as error:
+                group.ended(error.bare())
+            # A bug in one command must not fail the other commands, or stop the Raft engine.
+            except Exception:
+                log.exception("internal_error command=%s", type(commands[start]).__name__)
+                group.ended(
+                    InternalErrorOnWrite(
+                        "the write failed with an internal error; see the node's log for details"
+                    )
+                )
+            # `_dispatch` examines every command that it is offered, even if it takes or rejects only the
+            # first. Offering it all remaining commands each time would take quadratic time, during which no
+            # heartbeat is sent.
+            offered_max = 2 * group.count
+            start += group.count
+            if origin is not None and start < len(commands):
+                origin = origin.after(group.count)
+
+    def _dispatch(
+        self,
+        commands: Sequence[Command],
+        done: Done,
+        deadline: Deadline,
+        size_bytes: int,
+        owner: str,
+        forward: bool,
+        origin: Origin | None,
+    ) -> int:
+        """Like `write_soon`, but neither fetches offloaded values nor throttles."""
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, deadline, size_bytes, owner)
             return 1
@@ -202,63 +271,6 @@ class Writes:
                 raise
             return 1
         return admitted.count
-
-    def write_own(self, command: Command, done: Done, deadline: Deadline | None = None) -> None:
-        """Proposes or forwards a command on this node's own authority. `done` also gets a rejection."""
-        try:
-            self._write_one(
-                command, done, deadline or deadline_in(OWN_WRITE_S), owner=NODE_OWNER, forward=True
-            )
-        except RaftkvError as error:
-            done(error.bare())
-
-    def write_all(
-        self,
-        commands: Sequence[Command],
-        done: GroupDone,
-        *,
-        deadline: Deadline,
-        size_bytes: int,
-        owner: str = "",
-        forward: bool = False,
-        origin: Origin | None = None,
-        pipelined: bool = False,
-    ) -> None:
-        """Calls `write_soon` until all commands are taken, and `done` once for each group. Never raises."""
-        start = 0
-        offered_max = len(commands)
-        while start < len(commands):
-            group = _Group(done, start)
-            alone = forward and self._consensus.forwards_writes  # A follower takes one at a time.
-            offered = commands[start : start + (1 if alone else offered_max)]
-            try:
-                group.count = self.write_soon(
-                    offered,
-                    group.ended,
-                    deadline=deadline,
-                    size_bytes=size_of(offered) if alone or start else size_bytes,
-                    owner=owner,
-                    forward=forward,
-                    origin=origin,
-                    pipelined=pipelined,
-                )
-            except RaftkvError as error:
-                group.ended(error.bare())
-            # A bug in one command must not fail the other commands, or stop the Raft engine.
-            except Exception:
-                log.exception("internal_error command=%s", type(commands[start]).__name__)
-                group.ended(
-                    InternalErrorOnWrite(
-                        "the write failed with an internal error; see the node's log for details"
-                    )
-                )
-            # `write_soon` examines every command that it is offered, even if it takes or rejects only the
-            # first. Offering it all remaining commands each time would take quadratic time, during which no
-            # heartbeat is sent.
-            offered_max = 2 * group.count
-            start += group.count
-            if origin is not None and start < len(commands):
-                origin = origin.after(group.count)
 
     def _replay(self, command: Command, done: Done, deadline: Deadline, origin: Origin | None) -> bool:
         """Completes a command whose idempotency key is known. Returns False if the key's outcome is still
@@ -285,16 +297,8 @@ class Writes:
             batch = [commands[0]]
             retry = partial(self._write_one, owner=owner, forward=forward)
             done = partial(self.offloaded.ended, Attempt(commands[0], done, deadline, retry, owner))
-        # `pipelined` keeps the batch from coming back here.
-        return self.write_soon(
-            batch,
-            done,
-            deadline=deadline,
-            size_bytes=size_of(batch),
-            owner=owner,
-            forward=forward,
-            pipelined=True,
-        )
+        done = self.throttle.delaying(batch[0], done, deadline)
+        return self._dispatch(batch, done, deadline, size_of(batch), owner, forward, None)
 
     def _write_one(
         self, command: Command, done: Done, deadline: Deadline, *, owner: str, forward: bool
@@ -375,7 +379,7 @@ class ForwardedIntake:
         """Proposes `batch.commands[start:end]`, and sends their rejections to the follower."""
         first = batch.first + start
 
-        def done(offset: int, count: int, outcome: Outcome) -> None:
+        def done(offset: int, count: int, outcome: WriteOutcome) -> None:
             """Sends a rejection to the follower, unless the commands may be in the log. In that case the
             follower learns their outcome from the log."""
             if not isinstance(outcome, RaftkvError) or isinstance(outcome, CommitTimeout | LeaderChanged):
@@ -431,7 +435,7 @@ def _draining() -> Draining:
 
 
 class _Group:
-    """The commands that one call of `write_soon` has taken."""
+    """The commands that one call of `Writes._dispatch` has taken."""
 
     __slots__ = ("_done", "_start", "count")
 
@@ -440,5 +444,5 @@ class _Group:
         self._start = start
         self.count = 1  # an outcome that is known immediately concerns the first command alone
 
-    def ended(self, outcome: Outcome) -> None:
+    def ended(self, outcome: WriteOutcome) -> None:
         self._done(self._start, self.count, outcome)

@@ -12,7 +12,7 @@ reorders no writes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -25,15 +25,14 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import KeyWrite, may_need_values
 from raftkv.kv.operations.values import WithValues
-from raftkv.model import Applied, Cold, Reference
+from raftkv.model import Cold, Reference
 from raftkv.raft.requests.proposals import Done
+from raftkv.service.consensus import WriteOutcome
 from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 from raftkv.system.clock import Deadline, seconds_until
 
 DELAY_S: Final = 1.0  # the longest that a response is held back
-
-Outcome = Sequence[Applied] | RaftkvError
 
 
 def may_be_overtaken(command: Command, machine: Machine) -> bool:
@@ -108,7 +107,7 @@ class OffloadedWrites:
         self._bytes += size
         self._shares.add(owner, size)
 
-    def ended(self, attempt: Attempt, outcome: Outcome) -> None:
+    def ended(self, attempt: Attempt, outcome: WriteOutcome) -> None:
         """Completes the attempt, or starts the next one."""
         if isinstance(outcome, RaftkvError) or type(outcome[0].result) is not Cold:
             attempt.done(outcome)
@@ -164,7 +163,7 @@ class Throttle:
         machine = self._machine()
         return machine.objects.mode == "on" and machine.bytes > self.stall_bytes
 
-    def hold(self, done: Done, deadline: Deadline, outcome: Outcome) -> None:
+    def hold(self, done: Done, deadline: Deadline, outcome: WriteOutcome) -> None:
         """Calls `done` once the offloader has caught up, and in any case well before the deadline."""
         if isinstance(outcome, RaftkvError) or not self._is_stalled():
             done(outcome)

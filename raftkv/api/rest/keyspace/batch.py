@@ -42,8 +42,8 @@ from raftkv.kv import record
 from raftkv.kv.operations import Command, Fenced, Get
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
+from raftkv.service.consensus import WriteOutcome
 from raftkv.service.reads.barrier import LINEARIZABLE
-from raftkv.service.writes.dispatch import Outcome
 from raftkv.service.writes.offloaded import may_be_overtaken
 from raftkv.system.clock import Deadline, seconds_until
 
@@ -275,7 +275,7 @@ class BatchRunner:
         )
 
     def _on_written(
-        self, part: _Part, part_lines: list[Line], start: int, count: int, outcome: Outcome
+        self, part: _Part, part_lines: list[Line], start: int, count: int, outcome: WriteOutcome
     ) -> None:
         """Records the outcome of `count` lines of the part, from the index `start` on."""
         lines = part_lines[start : start + count]
