@@ -126,7 +126,7 @@ async def test_a_descending_page_shows_no_write_that_overtakes_it(node: Node) ->
     async def pause() -> None:
         await write(node, Delete(KEYS[0].encode()), Put(b"a/new", b""))
 
-    page = await scans.scan(lambda: node.service.machine, b"", None, pause=pause, descending=True)
+    page = await scans.scan(lambda: node.service.machine, scans.ScanQuery(descending=True), pause)
     assert [key.decode() for key in page.keys] == KEYS[::-1]
 
 

@@ -17,7 +17,7 @@ def filled():
 
 async def test_a_long_selection_is_hidden_from_the_collector():
     machine = filled()
-    selection = await scans.scan(lambda: machine, b"", None, pause=partial(asyncio.sleep, 0))
+    selection = await scans.scan(lambda: machine, scans.ScanQuery(), partial(asyncio.sleep, 0))
     assert len(selection.keys) == machine.items.count
     assert not gc.is_tracked(selection.keys)
     assert not gc.is_tracked(selection.records)

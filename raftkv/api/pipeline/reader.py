@@ -278,16 +278,9 @@ class RangeView(View):
         descending: bool = False,
     ) -> Selection:
         """Runs `scans.scan` on the part of `start <= key < end` that lies within the view."""
-        return await scans.scan(
-            lambda: self.machine,
-            *self._intersection(start, end),
-            pause=self._pause,
-            revision=revision,
-            limit=limit,
-            bytes_max=bytes_max,
-            fold=fold,
-            descending=descending,
-        )
+        start, end = self._intersection(start, end)
+        query = scans.ScanQuery(start, end, revision, limit, bytes_max, fold, descending)
+        return await scans.scan(lambda: self.machine, query, self._pause)
 
     async def select(self, query: GetRange, revision: int | None) -> tuple[Selection, int]:
         """Runs `scans.select`. The query must have the bounds of the view."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 from operator import add
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -28,7 +28,7 @@ from raftkv.kv.operations import Command, GetRange
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Table
+from raftkv.kv.table import Table, TableView
 from raftkv.model import Applied, Item
 from raftkv.service.reads.past import count_at, table_at
 from raftkv.system.clock import Deadline
@@ -49,10 +49,29 @@ T = TypeVar("T")
 Fold = Callable[[Key], Key | None]  # returns the prefix that a key is folded into, if any
 
 
-@dataclass(frozen=True, slots=True)
+class ScanQuery(NamedTuple):
+    """The rows of `start <= key < end`, in key order or `descending`, at `revision` or the current one.
+
+    An `end` or a `bytes_max` of None is no limit. A scan stops after `limit` rows, or after the row that
+    reaches `bytes_max`. Keys that `fold` maps to the same prefix become one row, which takes one seek however
+    many keys it covers.
+    """
+
+    start: Key = b""
+    end: Key | None = None
+    revision: int | None = None
+    limit: int = ALL_KEYS
+    bytes_max: int | None = None
+    fold: Fold | None = None
+    descending: bool = False
+
+
+@dataclass(slots=True)
 class Selection:
     """Keys and their records, as they were at `revision`. If a limit ended the scan before the end of its
-    range, `following` is where the rest of the range starts, or in descending order, where it ends."""
+    range, `following` is where the rest of the range starts, or in descending order, where it ends.
+
+    It is the buffer of one request, which may drop rows from it while it sends them."""
 
     revision: int
     keys: list[Key]
@@ -117,62 +136,65 @@ class Selection:
                 at = end
 
 
-async def scan(
-    machine: Callable[[], Machine],
-    start: Key,
-    end: Key | None,
-    *,
-    pause: Pause,
-    revision: int | None = None,
-    limit: int = ALL_KEYS,
-    bytes_max: int | None = None,
-    fold: Fold | None = None,
-    descending: bool = False,
-) -> Selection:
-    """Reads `start <= key < end` in key order or `descending`, at `revision` or else at the current one.
-
-    An `end` or a `bytes_max` of None is no limit. It stops after `limit` rows, or after the row that reaches
-    `bytes_max`. Keys that `fold` maps to the same prefix become one row, which takes one seek however many
-    keys it covers.
-
-    `machine()` returns the node's current state machine, and `pause` is awaited between two steps. Writes
-    that are applied meanwhile do not show in the result.
+async def scan(machine: Callable[[], Machine], query: ScanQuery, pause: Pause) -> Selection:
+    """Reads the query's rows. `machine()` returns the node's current state machine, and `pause` is awaited
+    between two steps. Writes that are applied meanwhile do not show in the result.
 
     With a `revision`, raises Compacted, BadRequest if it is in the future, and NotReady.
     """
+    start, end, revision, descending = query.start, query.end, query.revision, query.descending
     if revision is None:
         revision, table = machine().revision, machine().items
-    else:  # One more row shows whether the range continues.
-        table = await table_at(machine, revision, start, end, limit + 1, fold, descending=descending)
+    else:
+        rows = query.limit + 1  # One more row shows whether the range continues.
+        table = await table_at(machine, revision, start, end, rows, query.fold, descending=descending)
     # A table without `extra_bytes` has no offloaded values.
     selection = Selection(revision, keys=[], records=[], has_references=table.extra_bytes is not None)
-    keys, records = selection.keys, selection.records
-    step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
     view = _BackwardView(table, start, end) if descending else table.view(start, end)
     with closing(view):
-        following = end if descending else start
-        while len(keys) < limit and (bytes_max is None or bytes_max > 0):
-            if keys:  # `untracked` keeps Python's garbage collector from walking through a long selection.
-                keys, records = untracked(keys), untracked(records)
-                if isinstance(view, _BackwardView):
-                    view.isolate()
-                await pause()
-            more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)
-            if not more_keys:
-                return selection
-            prefix = None if fold is None else fold(more_keys[0])
-            following = _beyond(more_keys[-1], prefix, descending=descending)
-            if prefix is not None:
-                more_keys, more_records = [prefix], [FOLDED]
-                view.skip_to(following)
-            keys.extend(more_keys)
-            records.extend(more_records)
-            if view.is_over:
-                return selection
-            if bytes_max is not None and len(keys) < limit:
-                bytes_max -= selection.size_bytes(slice(-len(more_keys), None))
-        further_keys, _ = view.read(1)
-        return replace(selection, following=following) if further_keys else selection
+        await _fill(selection, view, query, pause)
+    return selection
+
+
+async def _fill(
+    selection: Selection, view: TableView | _BackwardView, query: ScanQuery, pause: Pause
+) -> None:
+    """Adds the view's rows until it is exhausted, or a limit is reached."""
+    rows_left, bytes_left = query.limit, query.bytes_max
+    following = query.end if query.descending else query.start
+    while not view.is_over and rows_left > 0 and (bytes_left is None or bytes_left > 0):
+        if selection.keys:
+            # `untracked` keeps Python's garbage collector from walking through a long selection.
+            selection.keys, selection.records = untracked(selection.keys), untracked(selection.records)
+            if isinstance(view, _BackwardView):
+                view.isolate()
+            await pause()
+        keys, records, following = _read_step(view, query, rows_left, bytes_left)
+        selection.keys += keys
+        selection.records += records
+        rows_left -= len(keys)
+        if bytes_left is not None and rows_left > 0 and not view.is_over:
+            bytes_left -= selection.size_bytes(slice(-len(keys), None))
+    further_keys, _ = ((), ()) if view.is_over else view.read(1)
+    selection.following = following if further_keys else None
+
+
+def _read_step(
+    view: TableView | _BackwardView, query: ScanQuery, rows_max: int, bytes_max: int | None
+) -> tuple[list[Key], list[Record], Key | None]:
+    """Returns the next rows, and `Selection.following` for a scan that ends with them. There are no rows only
+    if the view is exhausted."""
+    fold = query.fold
+    count = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
+    keys, records = view.read(min(count, rows_max), bytes_max)
+    if not keys:
+        return keys, records, None
+    prefix = None if fold is None else fold(keys[0])
+    following = _beyond(keys[-1], prefix, descending=query.descending)
+    if prefix is None:
+        return keys, records, following
+    view.skip_to(following)
+    return [prefix], [FOLDED], following
 
 
 def _beyond(key: Key, prefix: Key | None, *, descending: bool) -> Key | None:
@@ -222,9 +244,9 @@ async def select_matches(
     fold: Fold | None,
     descending: bool,
 ) -> Selection:
-    """Returns the rows of a scan that match the glob, with the limits and the `fold` of `scan`. It also stops
-    after `EXAMINED_BYTES_MAX` of keys, so it may have no rows although more follow."""
-    page = replace(examined, keys=[], records=[])
+    """Returns the rows of a scan that match the glob, with the limits and the `fold` of a `ScanQuery`. It also
+    stops after `EXAMINED_BYTES_MAX` of keys, so it may have no rows although more follow."""
+    page = replace(examined, keys=[], records=[], following=None)
     folded: Key | None = None  # the prefix of the last row, while the keys still have it
     examined_bytes = paused_at = 0
     for number, (key, data) in enumerate(zip(examined.keys, examined.records, strict=True), 1):
@@ -240,7 +262,8 @@ async def select_matches(
         if is_last and examined.following is None:
             break
         if is_last or len(page.keys) == limit or bytes_max <= 0 or examined_bytes >= EXAMINED_BYTES_MAX:
-            return replace(page, following=_beyond(key, folded, descending=descending))
+            page.following = _beyond(key, folded, descending=descending)
+            break
         if examined_bytes - paused_at >= EXAMINED_BYTES_PER_STEP:
             paused_at = examined_bytes
             await pause()
@@ -263,7 +286,7 @@ async def select(
     if not query.limit:  # Only the count was requested.
         return Selection(revision or machine().revision, keys=[], records=[]), count
     if query.takes_first_keys:
-        return await scan(machine, start, end, pause=pause, revision=revision, limit=query.limit), count
+        return await scan(machine, ScanQuery(start, end, revision, query.limit), pause), count
     if revision is None:
         revision, table = machine().revision, machine().items
     else:

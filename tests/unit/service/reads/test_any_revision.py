@@ -126,7 +126,7 @@ async def test_a_scan_in_either_direction_ignores_later_writes_and_says_where_to
         options = {"fold": choice((None, folder)), "descending": choice((False, True))}
         expected = rows_of(store.items(revision, start, end), **options)
         page = await scans.scan(
-            store, start, end, pause=store.write_meanwhile, revision=revision, limit=limit, **options
+            store, scans.ScanQuery(start, end, revision, limit, **options), store.write_meanwhile
         )
         assert (page.keys, page.following is None) == (expected[:limit], len(expected) <= limit)
         if page.following:
@@ -146,7 +146,9 @@ async def test_the_pages_of_a_glob_have_each_match_once(
     ):
         bounds, rows, options = (b"", None), [], {"pause": no_pause, "descending": descending}
         for _ in KEYS:
-            examined = await scans.scan(store, *bounds, limit=keys_max, **options)
+            examined = await scans.scan(
+                store, scans.ScanQuery(*bounds, limit=keys_max, descending=descending), no_pause
+            )
             page = await scans.select_matches(
                 examined, glob, limit=limit, bytes_max=bytes_max, fold=fold, **options
             )

@@ -49,7 +49,7 @@ def read(machine, wanted, cursor=None, pause=lambda: asyncio.sleep(0), **options
     fold = wanted.fold if wanted.delimiter else None
     with patch.object(scans, "KEYS_PER_STEP", 2):
         return asyncio.run(
-            scans.scan(lambda: machine, *wanted.bounds(cursor), pause=pause, fold=fold, **options)
+            scans.scan(lambda: machine, scans.ScanQuery(*wanted.bounds(cursor), fold=fold, **options), pause)
         )
 
 
