@@ -11,7 +11,7 @@ from contextlib import aclosing
 import pytest
 
 from raftkv.api.etcd import messages_pb2 as etcd
-from raftkv.api.etcd.conversions import compacted
+from raftkv.api.etcd.conversions import compacted_revision
 from raftkv.client import Client, Compacted
 from raftkv.kv.history.past import Past
 from raftkv.kv.operations import Adopt, BeginTerm, Compact, GrantOwnedLease, LeasedPut, Put
@@ -192,9 +192,9 @@ async def test_the_oldest_event_loses_its_prev_kv_only_to_a_compaction(
 ) -> None:
     await client.put("shop/1", "cap")
     oldest = (await client.put("shop/1", "hat")).revision
-    while compacted(node.service.machine) < oldest:
+    while compacted_revision(node.service.machine) < oldest:
         await write(node, Compact(oldest - 1) if by_client else Put(b"search/log", b""))
-    assert compacted(node.service.machine) == oldest
+    assert compacted_revision(node.service.machine) == oldest
     stream = watch_stream(caller, shop)
     await stream.write(
         etcd.WatchRequest(create_request={"key": b"shop/1", "start_revision": oldest, "prev_kv": True})

@@ -31,7 +31,7 @@ def header(service: KVService, revision: int | None = None) -> ResponseHeader:
 @lru_cache(maxsize=16)
 def _header(cluster: str, name: str, placeholders: Placeholders, revision: int, term: int) -> ResponseHeader:
     return ResponseHeader(
-        cluster_id=_number(cluster),
+        cluster_id=_hashed_id(cluster),
         member_id=_member_id(cluster, name, placeholders),
         revision=revision,
         raft_term=term,
@@ -47,10 +47,10 @@ def _member_id(cluster: str, name: str, placeholders: Placeholders) -> int:
     """Derives a member's ID. The etcd API adds a member by its address, and must return the ID before the
     member's name is known. Such a member first gets a placeholder name, and its ID is derived from the
     placeholder even after it has a real name."""
-    return _number(f"{cluster}/{dict(placeholders).get(name, name)}")
+    return _hashed_id(f"{cluster}/{dict(placeholders).get(name, name)}")
 
 
-def _number(text: str) -> int:
+def _hashed_id(text: str) -> int:
     """Hashes a name to a cluster or member ID. It has 63 bits, since some clients lack unsigned integers."""
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
@@ -94,28 +94,23 @@ def signed(lease: int) -> int:
     return lease if lease < 1 << 63 else lease - (1 << 64)
 
 
-def check_readable(machine: Machine, revision: int, keys: tuple[bytes, bytes | None]) -> None:
+def check_readable(machine: Machine, revision: int, key_range: tuple[bytes, bytes | None]) -> None:
     """Raises EtcdError for a future revision, and Compacted for an old one. 0 is the current revision."""
     if revision > machine.revision:
         raise EtcdError(FUTURE_REVISION)
-    if 0 < revision < compacted(machine) and not is_retained(machine, revision, keys):
-        raise Compacted(revision, oldest_revision=compacted(machine))
+    if 0 < revision < compacted_revision(machine) and not is_retained(machine, revision, key_range):
+        raise Compacted(revision, oldest_revision=compacted_revision(machine))
 
 
-def is_retained(machine: Machine, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
-    """Whether a range can still be read at a revision below `compacted`. As in etcd, nothing before a
-    client's explicit compaction (`compacted_to`) can be read. After automatic compaction, a range remains
-    readable if none of the dropped changes affect it. `history.isolates` says whether the cluster tracks
-    which ranges those changes affect."""
+def is_retained(machine: Machine, revision: int, key_range: tuple[bytes, bytes | None]) -> bool:
+    """Whether a range can still be read below `compacted_revision`. As in etcd, nothing before a client's
+    explicit compaction (`compacted_to`) can be read. After automatic compaction, a range remains readable if
+    none of the dropped changes affect it."""
     history = machine.history
-    return (
-        history.isolates
-        and revision > history.compacted_to
-        and history.position_for(revision, [keys]) is not None
-    )
+    return revision > history.compacted_to and history.position_for(revision, [key_range]) is not None
 
 
-def compacted(machine: Machine) -> int:
+def compacted_revision(machine: Machine) -> int:
     """Returns what etcd calls the compacted revision, or 0 if the history is complete.
 
     In etcd, the changes of that revision can still be watched. Our history has only the changes after its

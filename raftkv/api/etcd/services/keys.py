@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.api.etcd import messages_pb2 as pb
-from raftkv.api.etcd.conversions import compacted, header, inline_value, key_value, unsigned
+from raftkv.api.etcd.conversions import compacted_revision, header, inline_value, key_value, unsigned
 from raftkv.api.etcd.encoding import MESSAGE, Piece, add_key_value, header_field, varint
 from raftkv.api.etcd.errors import FUTURE_REVISION, LEASE_PROVIDED, NO_KEY, VALUE_PROVIDED, EtcdError
 from raftkv.api.etcd.services.ranges import bounds
@@ -248,13 +248,13 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
         return pb.CompactionResponse(header=header(service))
     if 1 < message.revision == history.floor == service.machine.revision:  # A restore has left no history.
         return pb.CompactionResponse(header=header(service))
-    if message.revision <= compacted(service.machine):
+    if message.revision <= compacted_revision(service.machine):
         if 0 < message.revision <= history.floor:
             # The command will fail, but the state machine notes the attempt for the alarm `history_cut`,
             # which reports that automatic compaction got ahead of the client's.
             with suppress(Compacted):
                 await write(request, Compact(message.revision - 1))
-        raise Compacted(message.revision, oldest_revision=compacted(service.machine))
+        raise Compacted(message.revision, oldest_revision=compacted_revision(service.machine))
     # The revision that precedes the first one after a restore's gap is the last one before the gap.
     preceding = next(
         (gap.before for gap in history.gaps if gap.after == message.revision), message.revision - 1

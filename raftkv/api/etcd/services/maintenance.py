@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from raftkv.api.etcd import messages_pb2 as pb
-from raftkv.api.etcd.conversions import check_readable, compacted, header, member_id
+from raftkv.api.etcd.conversions import check_readable, compacted_revision, header, member_id
 from raftkv.api.etcd.errors import NO_LEADER, NO_SERVICE, EtcdError
 from raftkv.api.etcd.snapshot.file import SnapshotWriter
 from raftkv.api.pipeline.reads import leader_read
@@ -109,7 +109,7 @@ async def hash_keys(request: Request, message: pb.HashKVRequest) -> pb.HashKVRes
     """Nodes whose keys are equal at a revision have the same hash for it."""
     service = request.service
     check_readable(service.machine, message.revision, (b"", None))
-    oldest = compacted(service.machine)
+    oldest = compacted_revision(service.machine)
     revision, checksum = await _hash(request, message.revision)
     return pb.HashKVResponse(
         header=header(service, revision),

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Superseded
-from raftkv.api.etcd.conversions import compacted, header, is_retained
+from raftkv.api.etcd.conversions import compacted_revision, header, is_retained
 from raftkv.api.etcd.encoding import Piece, header_field, split_events, watch_event
 from raftkv.api.etcd.errors import (
     COMPACTED,
@@ -495,7 +495,7 @@ def _first_position(message: WatchCreateRequest, machine: Machine, now: int) -> 
 def _format_of(message: WatchCreateRequest, machine: Machine) -> EventFormat:
     start = message.start_revision
     filters = message.filters[:]  # A list is faster to search than protobuf's container.
-    lacks_previous = start == compacted(machine) and not is_retained(
+    lacks_previous = start == compacted_revision(machine) and not is_retained(
         machine, start - 1, _watched_range(message)
     )
     return EventFormat(
