@@ -112,7 +112,7 @@ def test_scripts_never_insert_text_as_markup() -> None:
     assert [name for name in FILES if unsafe_apis.search((STATIC_DIR / name).read_text())] == []
 
 
-async def test_the_api_pages_may_only_run_their_script(http: Http) -> None:
-    policy = "default-src 'none'; script-src 'unsafe-inline'"
+async def test_the_api_pages_have_a_content_security_policy(http: Http) -> None:
+    policy = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
     for path, suffix in (("/docs", ""), ("/console/reference", "; frame-ancestors 'none'")):
         assert (await http("GET", path)).headers["content-security-policy"] == policy + suffix

@@ -42,7 +42,9 @@ FORWARDING_PAGE = """<!doctype html>
 <script>location.replace("{target}" + location.hash.slice(1))</script>
 <a href="{target}">Continue to the console</a>
 """
-FORWARDING_POLICY = "default-src 'none'; script-src 'unsafe-inline'"
+FORWARDING_POLICY = (
+    "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
+)
 # The console's links are relative, so that it works under a proxy's sub-path. They resolve correctly only
 # from `/`, so these names under `/console/` forward there.
 ALIASES = {PAGE: "../#", "reference": "../#/reference/"}

@@ -244,8 +244,8 @@ async def select_matches(
     fold: Fold | None,
     descending: bool,
 ) -> Selection:
-    """Returns the rows of a scan that match the glob, with the limits and the `fold` of a `ScanQuery`. It also
-    stops after `EXAMINED_BYTES_MAX` of keys, so it may have no rows although more follow."""
+    """Returns the rows of a scan that match the glob, with the limits and the `fold` of a `ScanQuery`. It
+    also stops after `EXAMINED_BYTES_MAX` of keys, so it may have no rows although more follow."""
     page = replace(examined, keys=[], records=[], following=None)
     folded: Key | None = None  # the prefix of the last row, while the keys still have it
     examined_bytes = paused_at = 0
