@@ -108,6 +108,12 @@ async def test_a_malformed_request_ends_the_stream_after_the_earlier_responses(c
     assert dict((await client.event(TrailersReceived, stream)).headers)["grpc-status"] == "3"
 
 
+async def test_a_node_that_can_no_longer_renew_ends_the_stream_with_a_retryable_status(node, client):
+    node.consensus.on_applied(lambda: node.consensus.follow("n2", "http://n2.invalid"))
+    response = await client.grpc(KEEP_ALIVE, renewal(1) + renewal(2))
+    assert (renewed(response.body), response.trailers["grpc-status"]) == ([(1, 100)], "14")
+
+
 @pytest.mark.parametrize("lease", [0, 1, (1 << 63) - 1, -1, -(1 << 63)])
 @pytest.mark.parametrize("ttl_s", [0, 9_000_000_000])
 def test_a_response_is_encoded_as_protobuf_would(lease, ttl_s):
