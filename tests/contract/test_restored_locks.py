@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.api.etcd.api import etcd_api
 from raftkv.config.limits import Limits
-from raftkv.kv.operations import EndLease, StopRenewals
+from raftkv.kv.operations import Command, Delete, EndLease, LeasedPut, Put, StopRenewals
 from tests.contract.conftest import Node, start_node
 from tests.contract.lock_waiters import write
 from tests.contract.plain import Reply
@@ -42,6 +42,28 @@ async def test_a_holder_can_neither_renew_nor_resume_its_claim(node: Node, kind:
         assert (held.json["code"], held.json["token"]) == ("lock_held", token)
     assert (await post(node, f"/v1/{kind}/other", **CLAIM)).status == 404
     assert (await node.http("DELETE", "/v1/leases/a")).status == 200
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ([], [LeasedPut(b"second", b"", lease=LEASE)]),
+        ([LeasedPut(b"second", b"", lease=LEASE)], [Delete(b"second")]),
+        ([LeasedPut(b"second", b"", lease=LEASE)], [Put(b"second", b"")]),
+    ],
+    ids=["attached", "deleted", "detached"],
+)
+async def test_a_second_key_does_not_make_the_lease_renewable_again(
+    node: Node, before: list[Command], after: list[Command]
+) -> None:
+    token = (await post(node, "/v1/locks/x", **CLAIM)).json["token"]
+    await write(node, *before, StopRenewals(LEASE), *after)
+    assert node.service.machine.leases.get(LEASE).keys == (1 if before else 2)
+    renewal = await post(node, "/v1/leases/a/keepalive")
+    assert renewal.status == 404
+    assert "automatic restore" in renewal.json["detail"]
+    held = await post(node, "/v1/locks/x", **CLAIM, wait=0)
+    assert (held.json["code"], held.json["token"]) == ("lock_held", token)
 
 
 async def test_a_client_that_repeats_its_request_gets_a_new_claim_once_the_old_one_has_ended(
