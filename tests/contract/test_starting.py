@@ -1,4 +1,4 @@
-"""A node that has not applied its leader's first commands waits, or rejects requests with a retryable error."""
+"""A node that has not applied its leader's first commands waits, or returns a retryable error."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_a_write_waits(
     assert not node.consensus.proposed
     node.consensus.keep_history()
     assert (await writing).status in (200, 201)
-    assert node.service.machine.revision > 3 or node.service.machine.leases.count
+    assert node.consensus.proposed
 
 
 @pytest.mark.parametrize(("method", "target", "body"), WRITES)
