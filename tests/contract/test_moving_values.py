@@ -244,11 +244,12 @@ async def test_only_the_parts_of_forgotten_objects_are_swept(node, monkeypatch):
     forgotten = (await node.write(ReserveObject(9, 0))).object
     reserved = (await node.write(ReserveObject(9, 1 << 50))).object
     await node.collect_until(lambda: node.machine.objects.get(forgotten) is None)
+    future = node.machine.objects.next_number + (1 << 40)
     own, other = Objects(node.store.intact, "c" * 32), Objects(node.store.intact, "d" * 32)
-    kept = {*node.parts, own.part_name(reserved, 0), own.part_name(1 << 40, 0), other.part_name(forgotten, 0)}
+    kept = {*node.parts, own.part_name(reserved, 0), own.part_name(future, 0), other.part_name(forgotten, 0)}
     for objects, number, part in (
         (own, reserved, 0),
-        (own, 1 << 40, 0),
+        (own, future, 0),
         (other, forgotten, 0),
         (own, forgotten, 7),
     ):
