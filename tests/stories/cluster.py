@@ -13,7 +13,6 @@ from typing import Any
 from raftkv.errors import Fatal, RaftkvError
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
-from raftkv.levels import FIRST_LEVEL
 from raftkv.model import Applied, Identity, Member, Membership
 from raftkv.node.peers.admission import AdmissionState, Hello, Rejection, check_admission
 from raftkv.node.startup import bootstrap, open_state
@@ -21,7 +20,7 @@ from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.membership import Add, Bind, Remove
-from raftkv.raft.messages import Message
+from raftkv.raft.messages import Message, Removed
 from raftkv.raft.ports import Hooks
 from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.storage.journal.wal import Wal
@@ -164,9 +163,11 @@ class Node:
             target=self.name,
             membership=caller.membership,
         )
-        return check_admission(
-            hello, AdmissionState(self.identity, self.membership, (), self.engine.membership)
+        departing = frozenset(self.engine.core.members.departing.values())
+        state = AdmissionState(
+            self.identity, self.membership, (), self.engine.membership, departing=departing
         )
+        return check_admission(hello, state)
 
     # --- Ports --------------------------------------------------------------------------------------------
 
@@ -198,7 +199,7 @@ class Cluster:
             "c" * 32,
             tuple(map(member, FOUNDERS)),
             tuple((name, f"{name[1:]}{1:031}") for name in FOUNDERS),
-            level=FIRST_LEVEL,  # Later levels add entries and messages that the Raft paper doesn't have.
+            level=protocol.PROTOCOL,
         )
         self.nodes = {name: Node(self, name) for name in FOUNDERS}
         self._sides: tuple[Sequence[str], Sequence[str]] = ((), ())
@@ -225,7 +226,12 @@ class Cluster:
             self.scheduler.after(MESSAGE_S, receiver.owner, self._arrive, *arguments)
 
     def _arrive(self, source: str, instance: str, target: Node, message: Message) -> None:
-        if (source, target.name) in self._connected and target.engine is not None:
+        if (source, target.name) not in self._connected or target.engine is None:
+            return
+        if isinstance(message, Removed):
+            self.record(target.name, "stops: it was removed")
+            target.stop()
+        else:
             target.engine.receive(source, instance, message)
 
     def _connect(self) -> None:
@@ -254,9 +260,6 @@ class Cluster:
         if (caller.instance, code) not in self._refused:
             self._refused.add((caller.instance, code))
             self.record(target.name, f"refuses {caller.name}: {code}")
-        if code == "unknown_name" and caller.engine is not None:
-            self.record(caller.name, "stops: it was removed")
-            caller.stop()
 
     def _is_cut(self, one: str, other: str) -> bool:
         left, right = self._sides

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from raftkv.kv.command import decode_entry
-from raftkv.kv.operations import Put
+from raftkv.kv.operations import Adopt, BeginTerm, Put
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import (
     COMMANDS,
@@ -15,6 +15,7 @@ from raftkv.raft.messages import (
     Commit,
     Echo,
     Entry,
+    HealthReport,
     Heartbeat,
     Message,
     PreVote,
@@ -78,7 +79,7 @@ class Transcript:
 
     def _is_informative(self, source: str, target: str, message: Message) -> bool:
         match message:
-            case AppendEntries(entries=()) | StateHash():
+            case AppendEntries(entries=()) | StateHash() | HealthReport():
                 return False
             case Heartbeat(_, sequence):
                 self._rounds.add((source, sequence))
@@ -127,6 +128,10 @@ def content(entry: Entry) -> str:
     if entry.payload[:1] != COMMANDS:
         return "[no-op]"
     _, commands = decode_entry(entry.payload[1:])
+    if isinstance(commands[0], BeginTerm):
+        return "[settings]"
+    if isinstance(commands[0], Adopt):
+        return "[cluster ID]"
     puts = (
         f"{command.key.decode()}={command.value.decode()}" for command in commands if isinstance(command, Put)
     )
