@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -26,9 +25,6 @@ SECRET_REVOKED = "the secret that it was established with is no longer accepted"
 
 # The first bytes of a TLS handshake, and of an alert in response to one.
 _TLS_PREFIXES = (b"\x16\x03", b"\x15\x03")
-# tcpi_min_rtt in struct tcp_info (linux/tcp.h): the minimum of the last five minutes, in microseconds. The
-# smoothed value would include the receiver's delayed ACKs, because a connection carries data one way only.
-_TCP_MIN_ROUND_TRIP = struct.Struct("=148xI")
 # Linux rejects a higher TCP_KEEPCNT. The cap shortens no timeout, because TCP_USER_TIMEOUT overrides the
 # count.
 _KEEPALIVE_PROBES_MAX = 127
