@@ -21,7 +21,7 @@ from raftkv.backup.layout.documents import encode
 from raftkv.backup.layout.store import BackupStore, StoreRecord
 from raftkv.errors import RaftkvError, ReleaseTooOld
 from raftkv.kv.command import decode_entry
-from raftkv.levels import LEVEL_MIN
+from raftkv.levels import LEVEL_MIN, RELEASE_OF_LEVEL
 from raftkv.node import startup
 from raftkv.node.peers import admission, identity
 from raftkv.node.peers.admission import admit
@@ -159,14 +159,14 @@ NEWER: dict[str, tuple[Callable[[Path], None], str, str, str]] = {
     "a member with too new a protocol": (
         lambda path: newer_hello(path, protocol=PROTOCOL + 2, protocol_min=PROTOCOL + 1),
         f"{PROTOCOL + 1} to {PROTOCOL + 2}",
-        f"{LEVEL_MIN} to {PROTOCOL}",
+        f"at most level {PROTOCOL}",
         "upgrade n2",
     ),
     "a member with too old a protocol": (
         lambda path: newer_hello(path, protocol=0, protocol_min=0),
-        "0 to 0",
-        f"{LEVEL_MIN} to {PROTOCOL}",
-        "upgrade n1",
+        "protocol level 0",
+        RELEASE_OF_LEVEL[LEVEL_MIN],
+        "stop all members",
     ),
     "a member below the cluster's level": (
         hello_below_level,

@@ -14,8 +14,7 @@
     program/         the whole server and its clients, simulated at the operating system boundary
 
 `members.py`, `backups.py`, `quotas.py`, `read_lease.py`, `busy_writers.py` and `large_state.py` extend the
-basic run with one feature each. Every cluster has today's protocol level, unless `--level` asks for an older
-one.
+basic run with one feature each.
 
 All randomness comes from `random.Random` streams derived from the seed, and PYTHONHASHSEED fixes the
 iteration order of sets. A seed therefore always gives the same run, and

@@ -15,8 +15,6 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.usage import Usage
 from raftkv.model import Result
 
-WITH_HASHED_RANGES = 8
-
 
 def apply(machine: Machine, command: Command) -> Result:
     result = machine.apply(machine.applied_index + 1, 0, command).result
@@ -24,9 +22,9 @@ def apply(machine: Machine, command: Command) -> Result:
     return result
 
 
-def started(level: int = WITH_HASHED_RANGES, *, keys: int = 0, changes: int = 10_000) -> Machine:
+def started(*, hashes_ranges: bool = True, keys: int = 0, changes: int = 10_000) -> Machine:
     machine = Machine()
-    announced = "cluster" if level >= WITH_HASHED_RANGES else ""
+    announced = "cluster" if hashes_ranges else ""
     apply(machine, BeginTerm(changes, 1 << 30, 1 << 30, 0, hashes_ranges_in=announced))
     apply(machine, Adopt("cluster", 0))
     for number in range(keys):

@@ -1,6 +1,5 @@
 """Three engines, and a learner that stays one."""
 
-from raftkv.levels import LEVEL_MIN
 from raftkv.raft.membership import Demote
 from tests.unit.raft.bench import Trio
 from tests.unit.raft.core.failover import others
@@ -13,7 +12,6 @@ class WithStandby(Trio):
         super().__init__()
         self.leader = self.elect()
         self.dead, self.follower, self.standby = others(self, self.leader)
-        self.leader.engine.maintain_members(lambda name: None, level=LEVEL_MIN)
         self.wait(0.3)
         self.change(Demote(self.standby.name))
 

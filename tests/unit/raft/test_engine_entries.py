@@ -130,25 +130,6 @@ def test_an_idle_cluster_without_leases_logs_nothing(trio: Trio) -> None:
     assert leader.engine.core.last_index == index
 
 
-def test_lease_ttls_restart_when_the_cluster_reaches_level_5() -> None:
-    """Earlier renewals are not in the log."""
-    trio = Trio(level=4)
-    leader = trio.elect()
-    write(trio, leader, GrantLease(5_000, 7))
-    for _ in range(3):
-        trio.wait(3)
-        write(trio, leader, Put(b"advances the log time", b""))
-        assert leader.engine.deadlines.keep(7) == 5_000
-    assert not leader.engine.machine.rules_level
-    leader.engine.maintain_members(lambda name: None, level=5)
-    trio.wait(0.1)
-    leader = transfer_leadership(trio, leader)
-    trio.wait(4.5)
-    assert (leader.engine.machine.rules_level, leader.engine.machine.leases.count) == (5, 1)
-    trio.wait(1)
-    assert not leader.engine.machine.leases.count
-
-
 # --- restores --------------------------------------------------------------------------------------------
 
 
@@ -284,7 +265,7 @@ def test_a_snapshot_overtakes_a_long_entry(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("begin", [KeepHistory, BeginTerm])
-def test_key_limits_apply_only_below_level_5(monkeypatch: pytest.MonkeyPatch, begin: Any) -> None:
+def test_key_limits_apply_only_under_the_legacy_rules(monkeypatch: pytest.MonkeyPatch, begin: Any) -> None:
     for module in (operation, transaction):
         monkeypatch.setattr(module, "RANGE_KEYS_MAX", 5)
     monkeypatch.setattr(lease_operations, "KEYS_MAX", 6)

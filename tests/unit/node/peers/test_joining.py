@@ -15,7 +15,7 @@ from raftkv.node.peers.forming import Confirmed, Formed, Forming, Found, Persist
 from raftkv.node.peers.identity import Stored, begin_join, generate_id, load_or_create, reconcile
 from raftkv.node.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, changed
-from raftkv.raft.protocol import PROTOCOL
+from raftkv.raft.protocol import PROTOCOL, WAYS_TO_UPGRADE
 from tests.unit.node.peers.members import FOUNDING, MEMBERS, N4, OWN, hello_of, known
 
 JOINER = Identity("n4", "4" * 32, "")
@@ -81,20 +81,21 @@ def test_a_joining_node_admits_only_a_cluster_that_has_added_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("level", "oldest", "newest", "code", "behind"),
+    ("level", "oldest", "newest", "code", "advice"),
     [
-        (3, 1, 3, None, ""),
-        (3, 1, 2, "old_release", "n2"),
+        (LEVEL_MIN, 1, LEVEL_MIN, None, ""),
+        (3, 1, LEVEL_MIN, None, ""),
+        (LEVEL_MIN, 1, LEVEL_MIN - 1, "old_release", "upgrade n2"),
         (1, PROTOCOL, PROTOCOL + 1, None, ""),
-        (1, PROTOCOL + 1, PROTOCOL + 1, "other_protocol", "n1"),
-        (0, 0, LEVEL_MIN - 1, "other_protocol", "n2"),
+        (1, PROTOCOL + 1, PROTOCOL + 1, "other_protocol", "upgrade n1"),
+        (3, 1, LEVEL_MIN - 1, "other_protocol", WAYS_TO_UPGRADE),
     ],
 )
-def test_a_member_needs_a_common_protocol_and_the_clusters_level(level, oldest, newest, code, behind) -> None:
+def test_a_member_needs_a_common_protocol_and_the_clusters_level(level, oldest, newest, code, advice) -> None:
     state = KnownMembers(MEMBERS, replace(FOUNDING, level=level), joining=False).admission_state(OWN)
     rejection = check_admission(hello_of(MEMBERS[1], protocol_min=oldest, protocol=newest), state)
     assert (rejection and rejection.code) == code
-    assert rejection is None or f"upgrade {behind}" in rejection.reason
+    assert rejection is None or advice in rejection.reason
 
 
 def test_after_a_crash_a_joiner_owns_only_the_journal_that_it_has_announced(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from raftkv.node.peers.admission import Hello, Rejection, check_admission
 from raftkv.node.peers.handshake import Rejected
 from raftkv.node.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, Introduce, Move, Raise, Redirect, Remove, Reserve, changed
+from raftkv.raft.protocol import PROTOCOL
 from tests.unit.node.peers.members import FOUNDING, MEMBERS, N4, OWN, hello, hello_of, known
 
 
@@ -43,7 +44,7 @@ def test_common_protocol_level_is_known_only_while_all_are_connected() -> None:
     assert members.common_protocol("n1") == 0
     for name in ("n2", "n3"):
         members.outbound_connected(hello(name, name[1] * 32, FOUNDING.cluster))
-    assert members.common_protocol("n1") == 1
+    assert members.common_protocol("n1") == PROTOCOL
     members.outbound_disconnected("n3")
     assert members.common_protocol("n1") == 0
 

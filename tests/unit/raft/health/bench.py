@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.health.assessment import Condition
-from raftkv.raft.protocol import PROTOCOL
 from tests.support.hooks import set_hooks
 from tests.unit.raft.bench import Node, Trio
 
@@ -23,8 +22,8 @@ UNFIT = {
 
 
 class Cluster(Trio):
-    def __init__(self, level: int = PROTOCOL, timing: Timing | None = None) -> None:
-        super().__init__(timing=timing, level=level)
+    def __init__(self, timing: Timing | None = None) -> None:
+        super().__init__(timing=timing)
         self.leader = self.elect()
         self.second, self.third = (node for node in self.nodes.values() if node is not self.leader)
         self.wait(0.5)

@@ -45,7 +45,6 @@ def test_members_without_a_problem_are_healthy(fields: dict[str, Any]) -> None:
         ({"n3": STALLED}, "n3 stores no entries: the disk is full", 0),
         ({"n3": LEADERLESS}, "n3 is not ready: no leader is known", 1),
         ({"n1": {"alarms": (Alarm("archive_failing", "denied"),)}}, "n1 raises archive_failing: denied", 1),
-        ({"n3": UNKNOWN | {"unfit": ("disk_slow",)}}, "n3 is unfit to lead: disk_slow", 1),
         (
             {"n1": {"settings": {"--auth": "on"}}, "n2": {"settings": {"--auth": ""}}},
             "the members have different --auth: it is off on n2. Set it on all",

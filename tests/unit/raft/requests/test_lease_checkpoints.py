@@ -107,9 +107,9 @@ def test_an_expiry_that_was_lost_with_a_term_is_proposed_once_in_the_next() -> N
     assert timers.wait(3, commits=False) == [2]
 
 
-def test_a_lease_that_is_kept_before_its_timer_is_set_still_ends() -> None:
+def test_a_lease_that_is_renewed_before_its_timer_is_set_still_ends() -> None:
     timers = Timers()
     timers.run(GrantLease(1000, 7))
     timers.deadlines.restart(leads=True)
-    timers.deadlines.keep(7)
+    timers.run(RenewLeases((7,)))
     assert timers.wait(2) == [1]

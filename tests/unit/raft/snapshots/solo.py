@@ -6,7 +6,6 @@ import errno
 
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.snapshots.retention import (
     CompactionLimits,
 )
@@ -18,8 +17,8 @@ class Solo(Trio):
 
     names = ("n1",)
 
-    def __init__(self, level: int = PROTOCOL, **limits: int) -> None:
-        super().__init__(CompactionLimits(**limits), level=level)
+    def __init__(self, **limits: int) -> None:
+        super().__init__(CompactionLimits(**limits))
         self.node = self.elect()
         self.engine = self.node.engine
         self.snapshots, self.core, self.wal = self.engine.compaction, self.engine.core, self.engine.wal
