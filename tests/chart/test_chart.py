@@ -783,12 +783,10 @@ def test_membership_job_expires_only_if_no_tool_manages_hooks(flags: tuple[str, 
     [
         ({}, "9s"),
         ({"readinessProbe": {"periodSeconds": 30}}, "60s"),
-        ({"image": {"tag": "production"}}, "9s"),
     ],
 )
 def test_a_removed_member_outlasts_its_readiness_probe(values: dict[str, Any], expected: str) -> None:
     assert environment_of(values)["RAFTKV_DRAIN_REMOVED_SECONDS"]["value"] == expected
-    assert "drain_removed_seconds" not in settings_of(values), "a 0.6.0 image would reject the flag"
 
 
 def test_a_parent_chart_can_set_its_condition() -> None:
@@ -994,10 +992,7 @@ def test_schema_covers_every_value() -> None:
         if properties is None or path == "values.config":
             return
         assert schema["additionalProperties"] is False, path
-        deprecated = {
-            name for name, child in properties.items() if "Deprecated" in child.get("description", "")
-        }
-        assert set(properties) - {"global"} - deprecated == set(values), path
+        assert set(properties) - {"global"} == set(values), path
         for name, value in values.items():
             if isinstance(value, dict):
                 check(value, properties[name], f"{path}.{name}")

@@ -31,11 +31,9 @@ def start(tmp_path):
     (tmp_path / "node").mkdir()
     attempt = tmp_path / "attempt"
 
-    def run(
-        manifests, outcome="exit 0", *, hours_later=0, cluster=LOST, options="--strict", stage="finished"
-    ):
+    def run(manifests, outcome="exit 0", *, hours_later=0, cluster=LOST, stage="finished"):
         programs = {
-            "raftkv": f'[ "$3" != --help ] || exec echo {options}\necho "$@" >{attempt}\n{outcome}',
+            "raftkv": f'echo "$@" >{attempt}\n{outcome}',
             "date": f'[ "$1" != -r ] || exec /bin/date "$@"\n'
             f"echo $(($(/bin/date +%s) + {hours_later * 3600}))",
             "sync": "",
@@ -103,10 +101,6 @@ def test_an_empty_volume_is_not_recovered_after_it_has_rejoined(start, requested
     assert not start(requested)
 
 
-def test_an_older_image_gets_no_new_option(start, requested):
-    assert start(requested, options="--in-place").count(" --") == 5
-
-
 def test_the_drill_selects_the_same_state_as_the_restore():
     restore = {
         "enabled": True,
@@ -132,13 +126,11 @@ def test_a_held_volume_is_left_to_the_command(start, requested, tmp_path):
     assert not start(requested)
 
 
-@pytest.mark.parametrize(("tag", "is_passed"), [("", True), ("0.8.0", False), ("0.10.0", True)])
-def test_the_drill_of_a_copy_accepts_a_superseded_cluster(tag, is_passed):
-    manifests = objects(
-        {"restore": {"drill": True, "copy": True, "from": "file:///a"}, "image": {"tag": tag}}
-    )
+@pytest.mark.parametrize("copy", [True, False])
+def test_the_drill_of_a_copy_accepts_a_superseded_cluster(copy):
+    manifests = objects({"restore": {"drill": True, "copy": copy, "from": "file:///a"}})
     drill = container(one(manifests, "Job", "kv-raftkv-drill")["spec"]["template"], "drill")
-    assert ("--copy" in drill["args"]) == is_passed
+    assert ("--copy" in drill["args"]) == copy
 
 
 @pytest.mark.parametrize(("limit", "expected"), [("8Gi", "16Gi"), ("1.5G", "3.0G"), (None, None)])

@@ -32,7 +32,7 @@ spec:
     - name: drill
       {{- include "raftkv.containerImage" $root | nindent 6 }}
       args:
-        - snapshot
+        - backup
         - drill
         {{- toYaml .args | nindent 8 }}
       {{- with concat (include "raftkv.storeEnv" $root | fromYamlArray) $root.Values.extraEnv }}

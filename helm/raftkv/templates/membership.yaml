@@ -107,7 +107,6 @@ args:
       name: {{ include "raftkv.fullname" . | quote }}
       key: members
       optional: true
-{{- /* This is a variable because images before 0.8.0 reject the flag. */}}
 {{- with (.Values.recover).cluster }}
 - name: RAFTKV_RECOVERING
   value: {{ . | quote }}

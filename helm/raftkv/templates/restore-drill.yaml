@@ -8,8 +8,7 @@ spec:
   ttlSecondsAfterFinished: 3600
   template:
     {{- $args := append (include "raftkv.restorePoint" . | fromYamlArray) "--nodes=1" }}
-    {{- /* Images before 0.9.0 neither know nor need this flag. */}}
-    {{- if and .Values.restore.copy (not (regexMatch "^v?0[.][0-8][.]" (toString .Values.image.tag))) }}
+    {{- if .Values.restore.copy }}
     {{- $args = append $args "--copy" }}
     {{- end }}
     {{- include "raftkv.drillPod" (dict "root" . "args" $args) | nindent 4 }}

@@ -62,8 +62,7 @@ spec:
             {{- include "raftkv.config.settings" . | nindent 12 }}
           env:
             {{- include "raftkv.nodeEnv" . | nindent 12 }}
-            {{- /* A removed member stays in the Service until its readiness probe has failed. This is a variable because images
-            before 0.7.0 reject the flag, and a digest or a custom tag does not reveal the version. */}}
+            {{- /* A removed member stays in the Service until its readiness probe has failed. */}}
             - name: RAFTKV_DRAIN_REMOVED_SECONDS
               value: {{ min 60 (mul .Values.readinessProbe.periodSeconds .Values.readinessProbe.failureThreshold) }}s
             # `raftkv kubernetes recover` sets this key while it runs, so that new volumes bootstrap no empty cluster.
