@@ -4,8 +4,8 @@
 # Each cluster is expected to be one scrape job. The first rule detects missing nodes by job name, so change
 # job=~".*raftkv.*" if your job name does not contain raftkv. The chart scopes all rules to its own release.
 #
-# Nodes evaluate cluster health and export it as raftkv_health and raftkv_member_dependable. Rules that use these
-# metrics have a fallback condition for nodes older than 0.5.0, or for when no node can be scraped.
+# Nodes evaluate cluster health and export it as raftkv_health and raftkv_member_dependable. The first rule has
+# further conditions, because it must also fire when no node can be scraped.
 #
 # Critical alerts should page an operator: clients are affected, or soon will be. They never fire during a rolling
 # restart or drain. Warnings can wait until working hours, and info alerts require no action.
@@ -163,9 +163,7 @@ groups:
 
       - alert: RaftkvFollowerLagging
         expr: >-
-          (min by (namespace, job, peer) (raftkv_member_dependable) == 0
-          or max by (namespace, job, peer) (raftkv_peer_lag) > 1000
-          unless on (namespace, job) raftkv_member_dependable)
+          min by (namespace, job, peer) (raftkv_member_dependable) == 0
           and max by (namespace, job, peer) (raftkv_peer_reachable) == 1
         for: 5m
         labels:

@@ -224,22 +224,22 @@ CASES = [
     ),
     Case(
         "RaftkvFollowerLagging",
-        bad={**per_node("raftkv_peer_lag", "2000+10x400", peer="n2"), **REACHABLE},
-        good={**per_node("raftkv_peer_lag", "0+0x20 50000+0x3 0+0x400", peer="n2"), **REACHABLE},  # briefly
+        bad={**per_node("raftkv_member_dependable", "1x5 0x400", peer="n2"), **REACHABLE},
+        good={**per_node("raftkv_member_dependable", "1x20 0x3 1x400", peer="n2"), **REACHABLE},  # briefly
     ),
     Case(
         "RaftkvFollowerLagging",
-        bad={**per_node("raftkv_peer_lag", "2000+0x4 _x400", "_x5 2000+0x400", peer="n2"), **REACHABLE},
-        good={
-            **per_node("raftkv_peer_lag", "_x10 50000 0x400", peer="n2"),
+        bad={**per_node("raftkv_member_dependable", "0x4 _x400", "_x5 0x400", peer="n2"), **REACHABLE},
+        good={  # for its new leader
+            **per_node("raftkv_member_dependable", "_x10 0 1x400", peer="n2"),
             **REACHABLE,
-        },  # for its new leader
+        },
     ),
     Case(
         "RaftkvFollowerLagging",  # another alert covers a member that is down
-        bad={**per_node("raftkv_peer_lag", "0+500x400", peer="n2"), **REACHABLE},
+        bad={**per_node("raftkv_member_dependable", steady(0), peer="n2"), **REACHABLE},
         good={
-            **per_node("raftkv_peer_lag", "0+500x400", peer="n2"),
+            **per_node("raftkv_member_dependable", steady(0), peer="n2"),
             **per_node("raftkv_peer_reachable", "1x5 0x400", peer="n2"),
         },
     ),
