@@ -3,7 +3,7 @@
     history.py       the list of releases, and how to run one from git history
     surface.py       collects the public surface of a build; `deployments.py`: that of its chart and image
     workload/        runs the same requests, commands and calls on two builds, and describes the results
-    comparison.py    the rule for comparing both: only additions are allowed
+    comparison.py    the rule for comparing both: only additions are allowed; `removals.py` has the exceptions
     stored_data.py   makes a release store data with every feature that it has
     stored_values.py the same with values in the store; `replicated_objects.py`: with a `Replica`
     record.py        records a release's surface and data in `tests/golden/releases/<commit>/`

@@ -11,28 +11,9 @@ import pytest
 from tests.releases.comparison import assert_compatible, incompatibilities
 from tests.releases.history import LATEST, ROOT, TODAY, checkout
 from tests.releases.record import collect_surface
+from tests.releases.removals import DELIBERATE
 
 RECORDED = json.loads((LATEST.golden / "surface.json").read_text())
-
-# What has been removed or changed on purpose, as patterns for the differences. Each comes with words that its
-# upgrade step in the changelog contains. A new release empties this.
-DELIBERATE = {
-    r"(?i)snapshots.kept": "`--snapshots-kept`",
-    r"(?i)snapshots.age.seconds.max": "`--snapshots-age-seconds-max`",
-    r"(--|RAFTKV_|Node > )(?i:rejoin)": "`--rejoin`",
-    r"(--|RAFTKV_|Node > |config\.)(?i:workers)": "`--workers`",
-    r"(status -o json|GET /v1/status) > .* > \.workers": "the field `workers`",
-    r"^metrics > .* > raftkv_worker(s|s_cpu_seconds|_restarts) is gone": "`raftkv_workers`",
-    r"^commands > raftkv restore is gone": "`raftkv restore`",
-    r"^(commands > raftkv|output >) snapshot (verify|drill|download) ": "`snapshot verify`",
-    r"snapshot prune .*--age-seconds": "`snapshot prune --age-seconds`",
-    r"^commands > raftkv backup create > .*--store-id": "`backup create --store-id`",
-    r"parameters > header Raftkv-Snapshot-Format is gone": "`Raftkv-Snapshot-Format`",
-    r"^client > Client > \.(forget|key_of|led_by|numbered|open_stream|route|session) is": "`open_stream`",
-    r"^client > Queue > \.races_lost is gone": "`Queue.races_lost`",
-    r"defaults > attempts_max > was 'an object', is '10'": "`attempts_max=None`",
-    r"^chart > accepts > \.restore\.until": "`restore.until`",
-}
 
 
 def test_nothing_that_the_latest_release_offered_was_removed(tmp_path: Path) -> None:

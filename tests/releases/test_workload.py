@@ -15,17 +15,19 @@ import pytest
 from raftkv.client import SyncClient
 from tests.releases.comparison import assert_compatible
 from tests.releases.history import LATEST, TODAY, Build, MixedCluster, checkout
+from tests.releases.removals import DELIBERATE
 from tests.releases.workload import commands, etcd, library, metrics, rest, situations, sweeps
 from tests.support.waiting import HANG_S, wait_settled
 
 pytestmark = pytest.mark.needs("git history")
 
-# The results of the latest release that were wrong, as patterns for the differences in each part. Each has
-# its reason here, and an entry in the changelog. A new release empties the lists.
+# The results of the latest release that were changed on purpose, as patterns for the differences in each
+# part. Each has its reason here, and an entry in the changelog. A new release empties the lists.
 CORRECTED: dict[str, list[str]] = {
     "rest": [],
     "etcd": [],
-    "metrics": [],
+    # These series were always 0.
+    "metrics": [r"raftkv_worker\w+\{\} is gone", r"raftkv_not_ready\{reason=leader_url\} is gone"],
     "process": [],
     "refusals": [],
     "operations": [],
@@ -187,7 +189,12 @@ def test_every_error_code_is_provoked(observed: list[dict[str, Any]]) -> None:
 
 def test_every_command_and_client_method_is_called() -> None:
     groups = {name.rpartition(" ")[0] for name in sweeps.SURFACE["commands"]}
-    names = (name.removeprefix("raftkv ") for name in sweeps.SURFACE["commands"].keys() - groups)
+    commands_kept = (
+        name
+        for name in sweeps.SURFACE["commands"].keys() - groups
+        if not any(re.search(pattern, f"commands > {name} is gone") for pattern in DELIBERATE)
+    )
+    names = (name.removeprefix("raftkv ") for name in commands_kept)
     assert not [
         name for name in names if not re.search(rf"(?m)(^|\? |head |settings |= ){name}\b", commands.STEPS)
     ]

@@ -90,6 +90,9 @@ kv list c/ --keys-only
 kv list --start c/b --end c/o --limit 2 -o json
 kv list c/ --no-trunc
 kv list none/
+kv list c/ -o name
+kv list c/ -o name --null
+kv list c/ -z
 kv tree
 kv tree c/ --depth 1
 kv list --prefix c/ --stale --keys-only -o json
@@ -258,9 +261,9 @@ backup export c/a --from $STORE
 head snapshot list
 ? backup revert c/a --to-revision 99999 --from $STORE
 snapshot inspect missing
-? snapshot verify latest
-? snapshot verify missing --from $STORE
-? snapshot download latest downloaded
+? backup verify latest
+? backup verify missing --from $STORE
+? backup download latest downloaded
 ? backup download missing nowhere --from $STORE
 ? backup create
 ? backup changes c/a --from $STORE
@@ -278,8 +281,7 @@ backup export c/none --from $STORE
 ? backup accept-loss --store file://$PWD/empty --yes
 ? backup remove-cluster none --store file://$PWD/empty --yes
 ? backup drill --from file://$PWD/empty
-? snapshot drill --from file://$PWD/empty
-? restore --from file://$PWD/empty --data-dir nothing --nodes 1
+? backup restore --from file://$PWD/empty --data-dir nothing --nodes 1
 ? cluster recover --from missing --data-dir recovered
 ? cluster abandon 0123456789abcdef0123456789abcdef --data-dir missing
 # Without kubectl, this cannot reach the user's own Kubernetes cluster.

@@ -15,6 +15,7 @@ from tests.support.waiting import wait_until
 
 OPERATIONS = r"""
 GET /v1/status | only name role leader ready
+GET /v1/status | only restored competing_clusters expired_predecessors auto_restore.enabled auto_restore.join
 GET /v1/limits | no body
 GET /v1/cluster | no body
 GET /v1/cluster?view=leader | at n2 | no body
