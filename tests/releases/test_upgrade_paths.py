@@ -79,7 +79,7 @@ class OldCluster(MixedCluster):
             self.write(name)
         for name in self.names:
             with SyncClient(self.api_url(name), timeout_s=100) as client:
-                items = client.list("kept/", stale=True, min_revision=client.revision())
+                items = client.list("kept/")
                 assert {item.key: item.value for item in items} == {key: key.encode() for key in self.keys}
         wait_until(self._hashes_agree, "the members' hashes differ")
 
@@ -129,30 +129,31 @@ def test_a_majority_of_a_killed_cluster_starts_on_the_new_release(release: Relea
 
 
 @pytest.mark.advice("other_protocol")
-@pytest.mark.parametrize("way", ["through 0.11.0", "stop all nodes"])
-def test_a_node_that_skips_a_release_is_refused_and_both_ways_to_upgrade_work(
-    way: str, tmp_path: Path
+@pytest.mark.parametrize(("first", "way"), [("n1", "through 0.11.0"), ("n3", "stop all nodes")])
+def test_a_node_that_skips_a_release_is_refused_and_both_ways_work(
+    first: str, way: str, tmp_path: Path
 ) -> None:
     with running(tmp_path, TOO_OLD) as cluster:
-        cluster.stop("n1", HANG_S)
-        cluster.write("n2")
-        before = replicated_files(cluster.node_dir("n1"))
+        others = [name for name in cluster.names if name != first]
+        cluster.stop(first, HANG_S)
+        cluster.write(others[0])
+        before = replicated_files(cluster.node_dir(first))
 
-        cluster.restart_on(TODAY, "n1")
-        refusal = wait_until(partial(logged, cluster, "n1", "other_protocol"), "n1 logs no refusal")
-        for words in ("release 0.10.0", "protocol level", "0.11.0", "stop all"):
+        cluster.restart_on(TODAY, first)
+        refusal = wait_until(partial(logged, cluster, first, "too old"), "no refusal is logged")
+        for words in ("release 0.10.0 (protocol level 12)", "run 0.11.0 on every member", "stop all members"):
             assert words in refusal
-        for name in ("n2", "n3"):
+        for name in others:
             cluster.write(name)
-        assert cluster.get("n1", "/readyz")[0] == 503
-        cluster.stop("n1", HANG_S)
-        assert replicated_files(cluster.node_dir("n1")) == before
+        wait_until(lambda: cluster.get(first, "/readyz").status == 503)
+        cluster.stop(first, HANG_S)
+        assert replicated_files(cluster.node_dir(first)) == before
 
         if way == "stop all nodes":
             cluster.restart_on(TODAY, *cluster.names)
         else:
             for build in (checkout(INTERMEDIATE), TODAY):
-                for name in cluster.names:
+                for name in (first, *others):
                     cluster.restart_on(build, name)
                     cluster.wait_ready()
                     cluster.write(name)
@@ -186,7 +187,7 @@ def test_a_node_is_not_ready_under_a_leader_whose_level_is_too_low(tmp_path: Pat
         status, body = cluster.get("n1", "/readyz")
         assert status == 503
         assert f"protocol level {TOO_OLD.level}" in body.decode()
-        assert "upgrade" in body.decode().lower()
+        assert "run 0.11.0 on every member" in body.decode()
 
         cluster.restart_on(TODAY, "n3")
         cluster.wait_ready()
