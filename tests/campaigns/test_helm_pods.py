@@ -11,7 +11,7 @@ from tests.documentation.examples import examples
 from tests.documentation.runbook import steps
 from tests.documentation.walk import section
 from tests.kubernetes.images import add_source
-from tests.releases.history import RELEASES, TODAY, checkout
+from tests.releases.history import LATEST, TODAY, checkout, release_of
 
 __all__ = ["images", "on_pods"]
 
@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.needs("namespaces", "kubernetes", "kubelet", "containerd", "helm", "uv", "git history"),
 ]
 
-PREVIOUS = RELEASES[-1]
+PREVIOUS, TOO_OLD = LATEST, release_of("0.10.0")
 NODES = "-l app.kubernetes.io/component=node"
 INSTALL = "helm install kv ./helm/raftkv -f values.json"
 SET = "helm upgrade kv ./helm/raftkv --reuse-values --set"
@@ -97,6 +97,28 @@ def test_a_partial_upgrade_is_rolled_back_and_then_finished(on_pods, images, tmp
     on_pods(scenario, "helm", operator=UpgradeOperator, more_images=[previous])
 
 
+def test_a_rolling_upgrade_that_skips_a_release_stops_and_all_pods_are_upgraded(on_pods, images, tmp_path):
+    (together,) = examples(section("docs/operate/kubernetes-maintenance.md", "Upgrade all pods together"))
+    old, new = TOO_OLD.version, VERSION
+
+    def scenario(operator):
+        def skip_a_release():
+            operator.run("helm upgrade kv ./helm/raftkv --reset-then-reuse-values")
+            operator.until("kubectl logs kv-raftkv-2 | grep 'too old'")
+            operator.run(f"{operator.raftkv} put served yes")
+            assert operator.versions() == (old, old, new)
+
+        skip_a_release()
+        operator.run("helm rollback kv --wait")
+        operator.expect(old, old, old)
+        skip_a_release()
+        operator.run(together.text)
+        operator.expect(new, new, new)
+
+    previous, _ = add_source(images[0].with_name("dependencies"), tmp_path, checkout(TOO_OLD).root, old)
+    on_pods(scenario, "helm", operator=SkippingOperator, more_images=[previous])
+
+
 class NamespaceOperator(PodOperator):
     """Works in a namespace that can be deleted. The store's volume outlives it, as a bucket would."""
 
@@ -142,16 +164,24 @@ class NamespaceOperator(PodOperator):
 class UpgradeOperator(PodOperator):
     """Installs the previous release's chart and image."""
 
+    installed = PREVIOUS
+
     def deploy(self, release, source, changes):
-        self.run(
-            f"helm install {release} {checkout(PREVIOUS).root}/helm/raftkv {source} --wait --timeout=10m"
-        )
+        chart = checkout(self.installed).root / "helm/raftkv"
+        self.run(f"helm install {release} {chart} {source} --wait --timeout=10m")
+
+    def versions(self):
+        running = self.run(f"kubectl get pod {NODES} -o 'jsonpath={{..containerStatuses[0].image}}'")
+        return tuple(image.rpartition(":")[2] for image in running.split())
 
     def expect(self, *versions):
         """Checks each pod's release, the protocol level that follows from them, and the data."""
         self.wait_for_voters(len(versions))
         self.check()
-        running = self.run(f"kubectl get pod {NODES} -o 'jsonpath={{..containerStatuses[0].image}}'")
-        assert tuple(image.rpartition(":")[2] for image in running.split()) == versions
-        level = PREVIOUS.level if PREVIOUS.version in versions else TODAY.level
+        assert self.versions() == versions
+        level = self.installed.level if self.installed.version in versions else TODAY.level
         self.until(f"""{self.raftkv} status -o json | grep -E '"protocol_level": ?{level}'""")
+
+
+class SkippingOperator(UpgradeOperator):
+    installed = TOO_OLD

@@ -14,10 +14,12 @@ from tests.campaigns.network import HUB_ADDRESS
 from tests.cluster.workstations import FOUNDERS, NAMES, SECTIONS, UNIT, workstation
 from tests.documentation import hosts
 from tests.documentation.examples import blocks
-from tests.releases.history import RELEASES, TODAY, checkout
+from tests.releases.history import LATEST, TODAY, checkout, release_of
 from tests.support.ceph import running_ceph
 
 pytestmark = pytest.mark.needs("namespaces", "systemd-nspawn", "curl")
+
+(NEW_WHEEL,) = re.findall(r"raftkv-\S+\.whl", SECTIONS["Upgrade"])
 
 
 @pytest.fixture(autouse=True)
@@ -334,7 +336,7 @@ def test_expired_certificates_can_be_renewed(tmp_path: Path) -> None:
 def test_an_upgrade_corrects_the_service_and_keeps_the_administrators_changes(
     tmp_path: Path, version: str
 ) -> None:
-    old = checkout(next(release for release in RELEASES if release.version == version))
+    old = checkout(release_of(version))
     with workstation(tmp_path, FOUNDERS, old) as admin:
         addresses = [f"{name}.example.com" for name in FOUNDERS]
         admin.run(shlex.join(old.python("-m", "raftkv", "init", "--dir", "prod", *addresses)))
@@ -342,8 +344,11 @@ def test_an_upgrade_corrects_the_service_and_keeps_the_administrators_changes(
         admin.on("kv3", f"mkdir {UNIT}.d")
         for file in ("prod/kv1/raftkv.service", f"hosts/kv2{UNIT}", f"hosts/kv3{UNIT}.d/override.conf"):
             admin.append(file, "[Service]", "RestartSec=3")
+        admin.run(shlex.join(old.python("-m", "raftkv", "kv", "put", "hello", "world", "--timeout", "100")))
+        admin.follow("Upgrade all nodes together")
+        assert admin.get("hello").split() == ["world"]
         with admin.under_load():
-            admin.follow("Renew the certificates", "Rotate the cluster secret", "Upgrade")
+            admin.follow("Renew the certificates", "Rotate the cluster secret")
         admin.wait_healthy(3)
         assert version not in admin.run("raftkv status -o json")
         token = (tmp_path / "prod/admin-token").read_text().strip()
@@ -355,6 +360,47 @@ def test_an_upgrade_corrects_the_service_and_keeps_the_administrators_changes(
         admin.machines["kv2"].boot()
         admin.wait_booted("kv2")
         assert list(tmp_path.glob("prod/*/bootstrap-token")) == []
+
+
+@pytest.mark.soak
+@pytest.mark.needs("git history")
+def test_the_latest_release_is_upgraded_under_load_and_rolled_back(tmp_path: Path) -> None:
+    old, wheel = checkout(LATEST), f"raftkv-{LATEST.version}-py3-none-any.whl"
+    hosts.write_wheel(tmp_path / wheel, old)
+    with workstation(tmp_path, FOUNDERS, old) as admin:
+        addresses = [f"{name}.example.com" for name in FOUNDERS]
+        admin.run(shlex.join(old.python("-m", "raftkv", "init", "--dir", "prod", *addresses)))
+        admin.install()
+        with admin.under_load():
+            admin.run(f"raftkv init --dir prod --upgrade {NEW_WHEEL}")
+            admin.install(FOUNDERS[:2])
+            admin.run(f"raftkv init --dir prod --upgrade {wheel}")
+            admin.install()
+            admin.follow("Upgrade")
+        admin.wait_healthy(3)
+
+
+@pytest.mark.soak
+@pytest.mark.needs("git history")
+def test_a_rolling_upgrade_that_skips_a_release_stops_at_the_first_host(tmp_path: Path) -> None:
+    old = checkout(release_of("0.10.0"))
+    command = shlex.join(old.python("-m", "raftkv"))
+    with workstation(tmp_path, FOUNDERS, old) as admin:
+        admin.run(f"{command} init --dir prod {' '.join(f'{name}.example.com' for name in FOUNDERS)}")
+        admin.install()
+        admin.run(f"{command} put hello world --timeout 1m")
+
+        admin.run(f"raftkv init --dir prod --upgrade {NEW_WHEEL}")
+        admin.run("sed -i s/^start_seconds=600/start_seconds=30/ prod/kv1/on-host.sh")
+        assert "is not ready yet" in admin.run("prod/kv1/install.sh", code=1)
+        assert "run 0.11.0 on every member" in admin.on("kv1", "journalctl --unit raftkv")
+        for name in FOUNDERS[1:]:
+            assert "would break the quorum" in admin.run(f"prod/{name}/install.sh", code=2)
+        admin.run(f"{command} kv append hello s --timeout 1m")
+
+        admin.follow("Upgrade all nodes together")
+        admin.wait_healthy(3)
+        assert admin.get("hello").split() == ["worlds"]
 
 
 @pytest.mark.soak
@@ -456,7 +502,7 @@ def test_a_former_store_is_writable_until_it_is_deleted(tmp_path: Path) -> None:
 @pytest.mark.needs("git history")
 def test_an_upgrade_keeps_writable_what_the_former_unit_opened(tmp_path: Path) -> None:
     """That is a store which the cluster is leaving, and a directory for which its line was copied."""
-    old = checkout(next(release for release in RELEASES if release.version == "0.3.0"))
+    old = checkout(release_of("0.3.0"))
     with workstation(tmp_path, ["kv1"], old) as admin:
         init = shlex.join(old.python("-m", "raftkv", "init"))
         admin.run(f"{init} --dir prod --snapshots file:///srv/old kv1.example.com")
