@@ -62,7 +62,7 @@ def _serve(*, is_program: bool) -> None:
     """Each line of the input has a directory for the output, and the arguments. Prints each exit code."""
     sys.path.insert(0, str(SCRIPT.parent))
     script = importlib.import_module(SCRIPT.stem)
-    script.prepare(is_program, None)
+    script.prepare(is_program)
     importlib.import_module("tests.sim.mutants")
     if is_program:
         importlib.import_module("tests.sim.program.world")
