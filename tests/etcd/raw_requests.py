@@ -13,7 +13,10 @@ from raftkv.api.etcd import messages_pb2 as etcd
 from raftkv.api.etcd.encoding import field as length_delimited
 from tests.etcd.comparison import HUGE, PATHS, Requests
 
-NOT_BASE64 = ("{}", "hello world!", "some text", "a", "=", "YQ==YQ==", "b'YQ=='", "/my-app/", "YQ%3D%3D", "ä")
+NOT_BASE64 = (
+    *("{}", "hello world!", "some text", "a", "=", "YQ==YQ==", "b'YQ=='", "/my-app/", "YQ%3D%3D", "ä"),
+    *("YQ=", "YQ===", "YWJj=", " YQ==", "YWJj ZA==", '"YQ=="', "YWJj\0", "-/8="),
+)
 NOT_INTEGERS = ("1.5", '"x"', '""', "true", "[1]", "{}", "1e30", str(1 << 64), '"NaN"', "0x1")
 UNKNOWN_MEMBERS = ('"x":1', '"x":{"key":[null,1e99]}', '"x":1,"x":2', '"":""', '"no_such":"\\u00e4"')
 CONTENT_TYPES = ("application/json", "text/plain", "application/x-www-form-urlencoded", "json", "")

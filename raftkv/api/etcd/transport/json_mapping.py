@@ -5,14 +5,13 @@ are omitted.
 
 Requests are read as etcd reads them. `google.protobuf.json_format` is not used for them, because it changes
 data: it skips whatever is not base64, and rounds a lease id that is written with an exponent. A few forms
-that etcd rejects are accepted, since their meaning is certain and clients of earlier releases may send them.
-`tests/etcd/README.md` lists them.
+that etcd rejects are accepted, since their meaning is certain. `tests/etcd/README.md` lists them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import binascii
+import base64
 import json
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
@@ -34,12 +33,9 @@ from raftkv.errors import BadRequest, RaftkvError
 M = TypeVar("M", bound=Message)
 
 DEPTH_MAX: Final = 100  # the limit on nested messages, as in protobuf's binary parser
-WRAPPED_LINE_MIN: Final = 60  # Encoders wrap base64 after 60, 64 or 76 characters.
-UTF8_BYTES_MIN: Final = 9  # Fewer bytes are too often valid UTF-8 by chance.
 
 # An object becomes a tuple of its members, so that a repeated name can be noticed.
 _DECODER: Final = json.JSONDecoder(object_pairs_hook=tuple, parse_float=Decimal)
-_SURROUNDINGS: Final = "\"',;\ufeff"  # what a script leaves around base64 that it cuts out of a file
 _NOT_BLANK: Final = re.compile(r"[^ \t\r\n]")
 
 INLINE_BYTES_MAX: Final = 16 << 10  # larger messages become JSON in a thread; this size takes up to 5 ms
@@ -219,56 +215,15 @@ def _bytes(value: Any) -> bytes:
 
 
 def _base64(value: Any) -> bytes:
-    """Takes either alphabet, with any padding. The error doesn't quote the value, which may be a secret."""
+    """Takes either alphabet, with exact padding or none, and ignores line breaks. Text that mixes the
+    alphabets, such as `/my-app/`, is rejected. The error doesn't quote the value, which may be a secret."""
     text = _string(value).replace("\r", "").replace("\n", "")
-    text = text.rstrip("\0") or text  # C programs may send a string's terminator.
-    for decode_text in (_tidy_base64, _untidy_base64):
+    digits = text.rstrip("=")
+    padded = digits + "=" * (-len(digits) % 4)
+    if text in (digits, padded):
         with suppress(ValueError):
-            return decode_text(text)
+            return base64.b64decode(padded, None if "+" in text or "/" in text else b"-_", validate=True)
     raise ValueError("must be encoded in base64")
-
-
-def _tidy_base64(text: str) -> bytes:
-    """Decodes base64 in one alphabet. It may have spaces where a shell has replaced the line breaks of the
-    `base64` command."""
-    lines = text.split()
-    if any(len(line) < WRAPPED_LINE_MIN for line in lines[:-1]):
-        raise ValueError("these are words, and not wrapped lines")
-    digits = "".join(lines).rstrip("=")
-    if text and not digits:
-        raise ValueError("this is only blanks and padding")
-    if "+" not in digits and "/" not in digits:
-        digits = _standard_alphabet(digits)
-    return binascii.a2b_base64(_padded(digits), strict_mode=True)
-
-
-def _untidy_base64(text: str) -> bytes:
-    """Decodes base64 that has quotes, blanks or both alphabets. Plain text such as `some text` has that form
-    too. So this requires evidence that an encoder wrote the text: exact padding, or a result that is itself
-    text."""
-    tidy = _standard_alphabet("".join(text.split()).strip(_SURROUNDINGS))
-    padded = _padded(tidy.rstrip("="))
-    decoded = binascii.a2b_base64(padded, strict_mode=True)
-    if not decoded or binascii.b2a_base64(decoded, newline=False).decode() != padded:
-        raise ValueError("no encoder writes this")
-    has_exact_padding = tidy == padded and tidy.endswith("=")
-    if not has_exact_padding and not _is_text(decoded):
-        raise ValueError("this may be plain text")
-    return decoded
-
-
-def _standard_alphabet(text: str) -> str:
-    """Replaces the two characters in which the URL-safe alphabet differs."""
-    return text.replace("-", "+").replace("_", "/")
-
-
-def _padded(digits: str) -> str:
-    return digits + "=" * (-len(digits) % 4)
-
-
-def _is_text(decoded: bytes) -> bool:
-    text = decoded.decode("utf-8" if len(decoded) >= UTF8_BYTES_MIN else "ascii", "surrogateescape")
-    return re.sub(r"[\t\r\n]", "", text).isprintable()
 
 
 _SCALARS: Final[dict[int, Callable[[Any], Any]]] = {
