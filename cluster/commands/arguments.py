@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, cast
 
 import click
 
-from raftkv.config.durations import Unit, format_duration, parse_duration
+from raftkv.system.durations import Unit, format_duration, parse_duration
 
 # Matches `/run/key`, `./key`, `~/key` and `conf/app.json`.
 _PATH = re.compile(r"(~|\.{0,2})/[\w./-]+|[\w./-]*\.[a-z]{2,4}")

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raftkv.config.durations import Unit, format_duration, parse_duration
 from raftkv.model import Member
 from raftkv.net import addresses
+from raftkv.system.durations import Unit, format_duration, parse_duration
 
 MEMBERS_MAX: Final = 9  # More than five voters only add latency. Nine leaves room for learners.
 

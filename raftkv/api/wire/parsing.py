@@ -25,6 +25,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge, KeyTooLarge, LimitExceeded, ValueTooLarge
 from raftkv.kv.glob import Glob
 from raftkv.kv.operations.parameter import Parameter
+from raftkv.system.durations import parse_duration
 
 LimitError = TypeVar("LimitError", bound=LimitExceeded)
 
@@ -37,10 +38,8 @@ _BAD_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _ABSOLUTE_FORM = re.compile(rb"https?://[^/?]*", re.IGNORECASE)
 
 TTL_MS_MIN = 100
-TTL_MS_MAX = 10 * 365 * 86_400_000
-_SECONDS = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,20})?)(ms|s)?")
-_TTL = re.compile(r"(?P<number>[0-9]{1,12}(?:\.[0-9]{1,20})?)(?P<unit>ms|s|m|h|d)?")
-_UNIT_MS = {None: 1_000, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_DAY_MS = 86_400_000
+TTL_MS_MAX = 10 * 365 * _DAY_MS
 _LEASE = re.compile(r"[0-9A-Fa-f]{1,16}")
 _INTEGER = re.compile(r"-?[0-9]{1,19}")
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
@@ -175,7 +174,7 @@ def parse_timeout(query: bytes | None, limits: Limits) -> float:
 
 
 def _timeout_s(text: str, limits: Limits) -> float | None:
-    seconds = to_seconds(text)
+    seconds = _seconds(text)
     return seconds if seconds is not None and 0 < seconds <= limits.timeout_seconds_max else None
 
 
@@ -272,36 +271,30 @@ def quoted(value: bytes | str) -> str:
     return ascii(cut) if not cut.isprintable() or "'" in cut else f"'{cut}'"
 
 
-def _duration_text(time: str | float) -> str:
-    """Formats a duration from JSON. Numbers are seconds, and may have up to 17 digits or an exponent."""
-    return f"{time:f}" if isinstance(time, float) else str(time)
+def _seconds(duration: str | float) -> float | None:
+    """Returns None if this is no duration. A number from JSON is in seconds, and may have an exponent."""
+    try:
+        return parse_duration(f"{duration:f}" if isinstance(duration, float) else str(duration))
+    except ValueError:
+        return None
 
 
 def parse_ttl_ms(ttl: str | float, what: str, ms_max: int = TTL_MS_MAX, *, ms_min: int = TTL_MS_MIN) -> int:
     """Parses a TTL, given in seconds or with a unit, into milliseconds."""
-    match = _TTL.fullmatch(_duration_text(ttl))
-    ttl_ms = round(float(match["number"]) * _UNIT_MS[match["unit"]]) if match else None
+    seconds = _seconds(ttl)
+    ttl_ms = None if seconds is None else round(seconds * 1000)
     if ttl_ms is None or not ms_min <= ttl_ms <= ms_max:
         raise BadRequest(
-            f"{what}: must be a duration from {ms_min}ms to {ms_max // _UNIT_MS['d']}d, "
+            f"{what}: must be a duration from {ms_min}ms to {ms_max // _DAY_MS}d, "
             f"such as 30s, 5m or 12h, not {quoted(str(ttl))}"
         )
     return ttl_ms
 
 
-def to_seconds(text: str) -> float | None:
-    """Parses a duration such as 2.5, 2s or 500ms. Returns None if `text` is not one."""
-    match = _SECONDS.fullmatch(text)
-    if match is None:
-        return None
-    number, unit = match.groups()
-    return float(number) / 1000 if unit == "ms" else float(number)
-
-
 def parse_wait_s(wait: str | float, what: str, limits: Limits) -> float:
     """Parses the longest time to wait into seconds. Zero means not to wait."""
     maximum = limits.timeout_seconds_max
-    seconds = to_seconds(_duration_text(wait))
+    seconds = _seconds(wait)
     if seconds is None or seconds > maximum:
         text = quoted(str(wait))
         raise BadRequest(f"{what}: must be a duration from 0 to {maximum}s, such as 30s, not {text}")

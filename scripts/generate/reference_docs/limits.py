@@ -15,7 +15,6 @@ from raftkv.api.rest.admin.quotas import HELD_LEASES_MAX
 from raftkv.backup.tiered.resolver import HELD_BYTES_MAX, STREAM_FETCH_S
 from raftkv.client.retry import IN_FLIGHT_MAX
 from raftkv.client.transport import requests
-from raftkv.config.durations import format_duration
 from raftkv.config.kinds import MEMBERS_MAX, format_size
 from raftkv.config.limits import (
     ETCD_VALUE_BYTES_MAX,
@@ -29,6 +28,7 @@ from raftkv.kv import glob, idempotency, leases, long_lived, queue_allowance, qu
 from raftkv.kv.history import summaries
 from raftkv.objects.replica import QUEUED_CALLS_MAX
 from raftkv.service.reads.scans import EXAMINED_KEYS_MAX
+from raftkv.system.durations import format_duration
 
 ETCD = "After the first write or watch through the etcd API, the default becomes"
 # Details that would make the help of a flag too long.
