@@ -59,7 +59,7 @@ def read_document(
 ) -> Document:
     """`suggested` is the format that the file's name suggests. Raises FormatError or NotText."""
     format = choices.format or (None if suggested == "ini" else suggested)
-    text, encoding = _decode(chunks, allow_latin_1=format == "properties")
+    text = _decode(chunks)
     if not format and text.startswith(env_file.HEADER):
         format = "env"
     if format:
@@ -76,8 +76,7 @@ def read_document(
             warn(f"the key {record.key!r} begins or ends with whitespace")
     if conflicts := checkout.conflicts(text.encode()):
         _warn_of_conflicts(conflicts, records, warn)
-    description = _describe(format, text, records, choices)
-    return Document(records, description if encoding == "UTF-8" else f"{description}, encoded in {encoding}")
+    return Document(records, _describe(format, text, records, choices))
 
 
 def _warn_of_conflicts(conflicts: set[bytes], records: list[Record], warn: Warn) -> None:
@@ -105,8 +104,7 @@ def _describe(format: str, text: str, records: list[Record], choices: Choices) -
     return "Java's .properties" if format == "properties" else format.upper()
 
 
-def _decode(chunks: Iterator[bytes], *, allow_latin_1: bool) -> tuple[str, str]:
-    """Returns the text, and the name of its encoding."""
+def _decode(chunks: Iterator[bytes]) -> str:
     data = bytearray()
     for chunk in chunks:
         data += chunk
@@ -114,18 +112,9 @@ def _decode(chunks: Iterator[bytes], *, allow_latin_1: bool) -> tuple[str, str]:
     if problem := checkout.placeholder_problem(data):
         raise FormatError(f"it {problem}")
     try:
-        return data.decode(), "UTF-8"
+        return data.decode()
     except UnicodeDecodeError as error:
-        if allow_latin_1 and _looks_like_latin_1(data):  # Java falls back to it too.
-            return data.decode("latin-1"), "ISO 8859-1"
         raise NotText(data.count(b"\n", 0, error.start) + 1, "utf-8") from None
-
-
-def _looks_like_latin_1(data: bytearray) -> bool:
-    """Any bytes are valid ISO 8859-1, so this looks for the signs of other encodings."""
-    has_windows_characters = re.search(rb"[\x80-\x9f]", data)  # They are control characters in ISO 8859-1.
-    has_utf_8_characters = not data.decode(errors="ignore").isascii()
-    return not has_windows_characters and not has_utf_8_characters
 
 
 def _parse(text: str, format: str, choices: Choices, warn: Warn) -> Iterator[Record]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import codecs
 import io
+import json
 import os
 import zlib
 from collections.abc import Iterator
@@ -14,7 +15,6 @@ from itertools import chain
 from typing import BinaryIO
 
 from cluster.formats.records import Damaged, FormatError
-from raftkv.system.text_files import NotText, detect_encoding
 
 CHUNK_BYTES = 256 << 10
 # The most that is held in memory: a line, or a whole document. It also stops a decompression bomb.
@@ -33,7 +33,7 @@ _TAR_MAGIC = slice(257, 263)
 
 
 def utf8_chunks(file: BinaryIO) -> Iterator[bytes]:
-    """Yields the file's content, decompressed and transcoded. Raises OSError, FormatError or NotText."""
+    """Yields the file's content, decompressed and transcoded. Raises OSError or FormatError."""
     head, chunks = _peek(_read(file))
     if head.startswith(_GZIP):
         head, chunks = _peek(_gunzip(chunks))
@@ -41,12 +41,15 @@ def utf8_chunks(file: BinaryIO) -> Iterator[bytes]:
         raise FormatError(f"it is {_UNSUPPORTED[head[:_MAGIC_BYTES]]}")
     if head[_TAR_MAGIC] in (b"ustar\0", b"ustar "):
         raise FormatError("it is a tar archive; unpack it, and import the directory")
-    encoding = detect_encoding(head)
-    if encoding.startswith("utf-8"):
+    encoding = json.detect_encoding(head)
+    if encoding.startswith("utf-8"):  # The parsers validate it, and can name the line.
         yield next(chunks).removeprefix(codecs.BOM_UTF8)
         yield from chunks
-    else:
-        yield from _transcode(chunks, encoding)
+        return
+    try:
+        yield from map(str.encode, codecs.iterdecode(chunks, encoding))
+    except UnicodeDecodeError as error:
+        raise FormatError(f"it is not valid {error.encoding.upper()}; save the file as UTF-8") from None
 
 
 def complete_lines(chunks: Iterator[bytes]) -> Iterator[bytes]:
@@ -91,7 +94,9 @@ def _peek(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
 
 
 def _gunzip(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Like gzip, it accepts several members in a row."""
+    """Like gzip, it accepts several members in a row. `gzip.GzipFile` would delay the records of a slow pipe,
+    because it waits for more input while it still has some buffered (`_PaddedFile.read`, Python 3.11 to
+    3.15)."""
     member = zlib.decompressobj(wbits=_GZIP_WBITS)
     try:
         for chunk in chunks:
@@ -104,16 +109,3 @@ def _gunzip(chunks: Iterator[bytes]) -> Iterator[bytes]:
         raise Damaged(f"the gzip data is damaged ({error})") from None
     if not member.eof:
         raise Damaged("the gzip data is truncated")
-
-
-def _transcode(chunks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
-    decoder = codecs.getincrementaldecoder(encoding)()
-    line = 1
-    try:
-        for chunk in chunks:
-            text = decoder.decode(chunk)
-            line += text.count("\n")
-            yield text.encode()
-        decoder.decode(b"", final=True)
-    except UnicodeDecodeError as error:
-        raise NotText(line + error.object.count(b"\n", 0, error.start), encoding) from None

@@ -2,13 +2,16 @@
 line endings.
 
 Windows PowerShell redirects output as UTF-16, and Notepad and Excel add a byte order mark. Every file that a
-person writes for raftkv is read through this module, so that it means the same however it was saved. Legacy
-code pages are rejected rather than guessed, because a wrong guess would silently change the text.
+person writes for raftkv is read through this module, so that it means the same however it was saved. Code
+pages such as Latin-1 are rejected rather than guessed, because a wrong guess would silently change the text.
+
+`json.detect_encoding` chooses the codec, from the byte order mark or the zeros among the first four bytes. It
+is undocumented, so tests pin its results.
 """
 
 from __future__ import annotations
 
-import codecs
+import json
 import re
 from pathlib import Path
 
@@ -16,14 +19,6 @@ _TOKEN_ID = re.compile(r"rkv_[0-9a-z]{8,32}_(?=[\w-]{32})")
 # A hashed token, a JWT, a PEM block, or a backup key in hex.
 _CREDENTIAL = re.compile(r"scrypt:|eyJ[\w-]+\.[\w-]+\.|-----BEGIN|(?<![\w/])[0-9a-fA-F]{64}(?![\w/])")
 
-# The little-endian mark of UTF-32 begins with that of UTF-16, so it has to come first.
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 # Both patterns match strings first, as group 1, so that nothing inside a string is taken for syntax.
 _JSON_STRING = r'("(?:[^"\\]++|\\.)*+"?)'
 _JSON_COMMENT = re.compile(_JSON_STRING + r"|(?://|#)[^\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
@@ -61,7 +56,7 @@ def read_text(path: Path) -> str:
 
 def decode_text(data: bytes) -> str:
     """Like `read_text`, for bytes that have been read already. Raises NotText."""
-    encoding = detect_encoding(data)
+    encoding = json.detect_encoding(data)
     try:
         return normalize_newlines(data.decode(encoding))
     except UnicodeDecodeError as error:
@@ -70,22 +65,6 @@ def decode_text(data: bytes) -> str:
 
 def normalize_newlines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def detect_encoding(head: bytes) -> str:
-    """Returns the codec for a file that begins with these four bytes. The codec drops the byte order mark.
-
-    UTF-16 without a mark is recognized by the zero bytes of its first two characters (RFC 4627 §3).
-    """
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if head.startswith(mark):
-            return encoding
-    match [byte == 0 for byte in head[:4]]:
-        case [False, True, False, True]:
-            return "utf-16-le"
-        case [True, False, True, False]:
-            return "utf-16-be"
-    return "utf-8"
 
 
 def content_lines(text: str) -> list[tuple[int, str]]:

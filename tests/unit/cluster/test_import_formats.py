@@ -76,6 +76,18 @@ def test_a_file_may_arrive_one_byte_at_a_time(saved, monkeypatch):
     assert read(gzip.compress(saved(SAMPLES["own.ndjson"]))) == HOST
 
 
+def test_a_compressed_pipe_yields_what_has_arrived_without_waiting_for_more(saved):
+    text = SAMPLES["own.ndjson"]
+    data = saved(text)
+    reader, writer = os.pipe()
+    os.set_blocking(reader, False)  # A read that would wait raises instead.
+    with open(reader, "rb") as pipe, open(writer, "wb", buffering=0) as open_end:
+        open_end.write(gzip.compress(data[:9]) + gzip.compress(data[9:]))
+        chunks, received = streams.utf8_chunks(pipe), b""
+        while b"example.org" not in received:
+            received += next(chunks)
+
+
 @pytest.mark.parametrize(
     ("name", "text", "expected"),
     [
@@ -130,7 +142,6 @@ def test_a_file_may_arrive_one_byte_at_a_time(saved, monkeypatch):
             'a.b=Order #1\n! note\nc : K\\u00f6ln\nd C:\\\\x\ne="q"\nf=1,\\\n  2\ng\\=h\n',
             {"a.b": "Order #1", "c": "Köln", "d": "C:\\x", "e": '"q"', "f": "1,2", "g=h": ""},
         ),
-        ("a.properties", "city=Köln".encode("latin-1"), {"city": "Köln"}),
         ("a.cfg", "[db]\nport = 5432", {"db/port": "5432"}),
         ("a.cfg", "a: 'b'", {"a": "b"}),
         ("-", "shop.city=Bonn", {"shop.city": "Bonn"}),
@@ -228,6 +239,9 @@ BILLION_LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]
         ("a.csv", "key,value\na,1\nb", "line 3 has fewer cells"),
         ("a.csv", 'key,value\na,"cut', "line 2 is not CSV"),
         ("a.csv", "key,value\ncity,Zürich".encode("cp1252"), "line 2 is not valid UTF-8"),
+        ("a.properties", "a=1\ncity=Köln".encode("latin-1"), "line 2 is not valid UTF-8; save the file as"),
+        ("a.env", "A=12".encode("utf-16")[:-1], "not valid UTF-16-LE; save the file as UTF-8"),
+        ("-", gzip.compress(b"a: 1\n", mtime=0) + b"more", "gzip data is damaged"),
         ("a.xlsx", b"PK\x03\x04", "Excel"),
         ("-", 'db.host = "x"', "pass --format env or --format toml"),
         ("-", "db/host\ndb.example.org", "not recognized"),
@@ -307,7 +321,7 @@ def test_the_detected_format_is_named(name, description):
 def test_a_document_past_the_limit_is_rejected_before_it_is_decompressed(monkeypatch):
     monkeypatch.setattr(streams, "DOCUMENT_BYTES_MAX", 1 << 20)
     with pytest.raises(FormatError, match="larger than 1 MiB"):
-        read(gzip.compress(bytes(1 << 22))[:-8])
+        read(gzip.compress(b"x" * (1 << 22))[:-8])
 
 
 EXPORT = (Path(__file__).parents[2] / "golden/exports/683bbb5.ndjson").read_text()

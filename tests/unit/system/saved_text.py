@@ -12,6 +12,7 @@ SAVED_AS = {
     "powershell": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
     "utf-16 big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
     "utf-16 without a BOM": lambda text: text.encode("utf-16-le"),
+    "utf-16 big-endian without a BOM": lambda text: text.encode("utf-16-be"),
     "utf-32": lambda text: text.encode("utf-32"),
 }
 

@@ -29,7 +29,12 @@ def test_text_is_the_same_however_it_was_saved(saved):
     assert decode_text(saved(text)) == text
 
 
-def test_a_legacy_code_page_is_rejected_with_its_line():
+@pytest.mark.parametrize("text", ["", "a", "é", "\n", "ab", "a€", "abc"])
+def test_a_very_short_file_is_the_same_however_it_was_saved(saved, text):
+    assert decode_text(saved(text)) == text
+
+
+def test_a_code_page_is_rejected_with_its_line():
     with pytest.raises(NotText, match="line 2 is not valid UTF-8"):
         decode_text("a\nZürich\n".encode("cp1252"))
 
