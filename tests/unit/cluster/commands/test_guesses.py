@@ -11,6 +11,9 @@ import pytest
 
 from cluster.cli import cli
 from cluster.commands import guesses
+from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_PRECONDITION, EXIT_USAGE
+from raftkv.backup.buckets.urls import open_bucket
+from tests.unit.backup_samples import Source
 from tests.unit.cluster.commands.all_commands import ALL
 from tests.unit.cluster.commands.running import run
 
@@ -67,6 +70,8 @@ def test_advice_names_only_listed_commands_and_their_options():
         ("put a b --ttl 1ms", "give at least 100ms"),
         ("list --limit 0", "a whole number of at least 1, not '0'"),
         ("serve --name n1 --data-dir d --snapshots /mnt/b", "write file:///mnt/b"),
+        ("serve --snapshots-kept 1000", "Use --backup-window"),
+        ("serve --snapshots-age-seconds-max=60", "Use --backup-window"),
         ("stauts", "Did you mean `raftkv status`?"),
         ("backup verfy", "Did you mean `raftkv backup verify`?"),
         ("snapshot remove", "are: create, inspect, list, prune."),
@@ -99,18 +104,34 @@ def test_help_shows_the_help_and_runs_nothing(line, command):
     assert (result.exit_code, result.stdout) == (0, run(*command.split(), "--help").stdout)
 
 
-@pytest.mark.parametrize("old", ["restore", "backup verify", "backup download", "backup drill"])
-def test_a_moved_command_keeps_its_old_name_but_is_not_listed_there(old):
-    *group, name = old.split()
-    assert ALL[f"raftkv {old}"].callback is ALL[f"raftkv backup {name}"].callback
-    assert not re.search(rf"^  {name} ", run(*group, "--help").stdout, re.MULTILINE)
-    assert re.search(rf"^  {name} ", run("backup", "--help").stdout, re.MULTILINE)
+@pytest.mark.parametrize("name", ["verify", "download", "drill"])
+def test_a_backup_command_under_snapshot_is_answered_with_its_name(name):
+    result = run("snapshot", name, "latest", "--from", "file:///backups")
+    assert (result.exit_code, f"Use `raftkv backup {name}`." in result.stderr) == (2, True)
 
 
-@pytest.mark.parametrize("name", ["create", "create-store"])
-def test_a_lost_store_is_replaced_under_either_name(name, tmp_path):
+@pytest.mark.parametrize("command", ["restore", "backup restore"])
+def test_restore_has_the_exit_codes_of_backup_restore(command, tmp_path):
+    """The chart and the host script of 0.11.0 run `raftkv restore`, and act on its exit code."""
+    url, member = (tmp_path / "store").as_uri(), "n1=127.0.0.1:8401,http://127.0.0.1:8400"
+
+    def restore(directory, *options):
+        node = ["--data-dir", str(tmp_path / directory), "--only", "n1", f"--member={member}"]
+        store = [f"--from={url}", f"--snapshots={url}", "--id=latest", f"--new-cluster-id={'ab' * 16}"]
+        return run(*command.split(), *node, *store, *options).exit_code
+
+    assert restore("data") == EXIT_NOT_FOUND
+    Source(tmp_path, bucket=open_bucket(url, {}, [])).archive(20)
+    assert restore("data", "--to-time=yesterday") == EXIT_USAGE
+    assert restore("data") == 0
+    assert "ab" * 16 in (tmp_path / "data" / "identity.json").read_text()
+    assert restore("second disk") == EXIT_PRECONDITION
+
+
+def test_a_lost_store_is_replaced_under_its_identity(tmp_path):
     def create(identity):
-        return run("backup", name, "--from", (tmp_path / "store").as_uri(), "--store-id", identity * 32)
+        store = (tmp_path / "store").as_uri()
+        return run("backup", "create-store", "--from", store, "--store-id", identity * 32)
 
     assert create("a").exit_code == 0
     assert f"another identity: {'a' * 32}" in create("b").stderr
