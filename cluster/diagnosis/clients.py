@@ -12,7 +12,7 @@ from cluster.diagnosis.survey import Node
 from raftkv.client import Client, ClientError
 
 _HELD: Final = ("connections", "streams", "watches", "waiters", "buffer_bytes")
-# Each node reports cluster-wide totals for these. Nodes before 0.6.0 report only the leases.
+# Each node reports cluster-wide totals for these.
 _HELD_IN_CLUSTER: Final = ("leases", "idempotency_keys", "idempotency_bytes", "stored_response_bytes")
 
 
@@ -68,7 +68,7 @@ def loads(nodes: Iterable[NodeReadings]) -> list[ClientLoad]:
             load.requests_per_s += max(0, entry["requests"] - start.get("requests", 0)) / seconds
             load.busy = max(load.busy, (entry["busy_seconds"] - start.get("busy_seconds", 0)) / seconds)
             for name in _HELD_IN_CLUSTER:
-                setattr(load, name, max(getattr(load, name), entry.get(name, 0)))
+                setattr(load, name, max(getattr(load, name), entry[name]))
             for name in _HELD:
                 setattr(load, name, getattr(load, name) + entry[name])
     return sorted(filter(_weight, by_client.values()), key=_weight, reverse=True)

@@ -169,8 +169,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
         node.status = await client.status(node.endpoint, timeout_s=timeout_s)
         node.name = str(node.status["name"])
         node.latency_s = time.monotonic() - started_at
-        if "time" in node.status:
-            node.offset_s = node.status["time"] - (started_wall + node.latency_s / 2)
+        node.offset_s = node.status["time"] - (started_wall + node.latency_s / 2)
         if metrics:
             text = await client.metrics(node.endpoint, timeout_s=timeout_s)
             node.readings = Readings(text, time.monotonic())

@@ -152,7 +152,7 @@ class Parser:
         if "mod_revision" not in document:
             return Record(location, document)
         self._expects_end_line = True
-        document.pop("expires_in_ms", None)  # `kv get -o json` adds it, and nodes before 0.7 reject it.
+        document.pop("expires_in_ms", None)  # `kv get -o json` adds it, but an imported key has no lease.
         return Record(location, document, lease=document.get("lease"))
 
     def _verify(self, end: dict[str, Any], location: str) -> None:

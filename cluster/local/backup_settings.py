@@ -137,7 +137,7 @@ def _load(data_dir: Path, *, ignores_damage: bool, outlives_members: bool = Fals
         # A backup store inside the data directory moves with it, and still needs its encryption key.
         moved = {own_store(Path(known["data_dir"])).as_uri(): own_store(data_dir).as_uri()}
         by_url = {}
-        for each in known.get("stores", [known]):  # 0.7.0 saved one store, at the top level.
+        for each in known.get("stores", [known]):  # A file of 0.7.0 is one store's entry.
             url, key_file = moved.get(each["url"], str(each["url"])), each["key_file"]
             variables = dict(each.get("variables", {}))
             by_url[url] = BackupSettings(
@@ -174,7 +174,7 @@ def trial_ceph_dir(data_dir: Path, *, restores: bool = False) -> Path | None:
     saved = _load(data_dir, ignores_damage=True, outlives_members=restores).current
     if saved is None or saved.url != _TRIAL_STORE:
         return None
-    default = Path(os.environ.get("CEPH_DIR") or "raftkv-ceph", "ceph.conf")  # 0.7.0 saved no variables.
+    default = Path(os.environ.get("CEPH_DIR") or "raftkv-ceph", "ceph.conf")  # for a file without variables
     directory = Path(saved.variables.get("RAFTKV_CEPH_CONF", default)).parent
     return directory if (directory / "created").exists() else None
 

@@ -2,7 +2,7 @@
 
 A node that was killed by a signal, or exited with 0, is restarted up to RESTARTS_MAX times in a row. One that
 exits with an error would only fail again, so it stays down. SIGCONT gives such nodes another try. A second
-`raftkv up --detach` sends it, because that signal can't harm the supervisor of an earlier release.
+`raftkv up --detach` sends it.
 
 On a terminal and with --detach, the output is brief. Scripts parse what a foreground `up` writes to a pipe or
 a file, so that output reports every step, and its wording must never change.

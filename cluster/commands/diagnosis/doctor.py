@@ -133,7 +133,7 @@ async def _check_quotas(urls: list[str]) -> list[Check]:
         # `patient=False` disables retries, so that a node that is down doesn't delay the report.
         async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
             limits = list(limits_in(await client.quotas()))
-    except ClientError:  # The nodes' release has no quotas, or another check has reported the cause.
+    except ClientError:  # Another check has reported the cause.
         return []
     full = [_full_quota(*each) for each in limits if each.used and each.used >= FULL_SHARE * each.limit]
     return full if full or not limits else [Check("quotas", "ok", "no prefix or token quota is exhausted")]

@@ -147,6 +147,6 @@ def _row(node: Node) -> list[object]:
             "-",
         ]
     status = node.status
-    alarms = ", ".join(alarm["name"] for alarm in status.get("alarms", ())) or "-"
+    alarms = ", ".join(alarm["name"] for alarm in status["alarms"]) or "-"
     ready = "yes" if node.serves else "no"
     return [node.name, node.url, status["role"], ready, status["term"], status["applied_index"], alarms]

@@ -118,15 +118,14 @@ def _placement(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def _round_trips(nodes: Sequence[Node]) -> str:
-    peers = next((node.status.get("peers", ()) for node in nodes if node.status.get("role") == "leader"), ())
-    measured = [peer for peer in peers if peer.get("round_trip_ms") is not None]
+    peers = next((node.status["peers"] for node in nodes if node.status.get("role") == "leader"), ())
+    measured = [peer for peer in peers if peer["round_trip_ms"] is not None]
     return ", ".join(f"{peer['name']} {peer['round_trip_ms']:.1f} ms" for peer in measured)
 
 
 def _builds(nodes: Sequence[Node]) -> str:
-    """Says whether the nodes run compiled or interpreted builds, and names them only if they differ. Releases
-    that report no build were all interpreted."""
-    builds = {node.name: node.status.get("build", "interpreted") for node in nodes if node.responded}
+    """Says whether the nodes run compiled or interpreted builds, and names them only if they differ."""
+    builds = {node.name: node.status["build"] for node in nodes if node.responded}
     distinct = set(builds.values())
     if len(distinct) == 1:
         return str(distinct.pop())
@@ -135,7 +134,7 @@ def _builds(nodes: Sequence[Node]) -> str:
 
 def _values(node: Node) -> dict[str, Any] | None:
     """Returns the node's tiered storage status, if that is enabled."""
-    return node.status.get("values") if node.responded else None
+    return node.status["values"] if node.responded else None
 
 
 def _value_cells(node: Node) -> list[str]:
@@ -157,4 +156,4 @@ def _row(node: Node) -> list[object]:
     if not node.responded:
         known = [node.url, node.name or "-", node.failure_label]
         return [*known, *["-"] * (len(_COLUMNS) - len(known))]
-    return [node.url, *("-" if node.status.get(field) is None else node.status[field] for field in _FIELDS)]
+    return [node.url, *("-" if node.status[field] is None else node.status[field] for field in _FIELDS)]

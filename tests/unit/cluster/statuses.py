@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.diagnosis.survey import Node
+from raftkv.raft.health.records import shared_settings
 
 
-def peers(*reachable: bool, lag: int = 0) -> list[dict[str, Any]]:
+def peers(*reachable: bool) -> list[dict[str, Any]]:
     return [
         {
             "name": f"n{index + 1}",
@@ -15,7 +16,9 @@ def peers(*reachable: bool, lag: int = 0) -> list[dict[str, Any]]:
             "peer": f"h{index + 1}:8401",
             "role": "follower",
             "reachable": up,
-            "lag": lag if index else 0,
+            "lag": 0,
+            "old_secret": False,
+            "round_trip_ms": None,
         }
         for index, up in enumerate(reachable)
     ]
@@ -28,6 +31,7 @@ def quorum(responding: int, voters: int = 3) -> dict[str, Any]:
 
 
 def node(number: int, *, leads: bool = False, ready: bool = True, **fields: Any) -> Node:
+    """Unless `members` is given, the records agree with the node's peers, alarms and backup store."""
     status = {
         "name": f"n{number}",
         "cluster_id": "c",
@@ -43,9 +47,34 @@ def node(number: int, *, leads: bool = False, ready: bool = True, **fields: Any)
         "revision": 5,
         "keys": 1,
         "bytes": 10,
+        "build": "interpreted",
+        "cluster_secrets": 1,
+        "auto_restore": {"enabled": False, "join": False, "members": []},
+        "other_clusters": [],
+        "expired_predecessors": [],
+        **dict.fromkeys(("archive", "disk_key", "mirror", "restored", "scrub", "values")),
+        "time": 0.0,
     }
     status |= fields
+    status.setdefault("members", [_record(peer, status) for peer in status["peers"]])
     return Node(f"http://h{number}:8400", f"n{number}", status, ready_error=None if ready else "no majority")
+
+
+def single_node_status(**fields: Any) -> dict[str, Any]:
+    """Returns the status of a cluster's only member, so that a survey has no other node to query."""
+    return dict(node(1, leads=True, peers=peers(True), quorum=quorum(1, voters=1), **fields).status)
+
+
+def _record(peer: dict[str, Any], status: dict[str, Any]) -> dict[str, Any]:
+    record = {"name": peer["name"], "is_voter": peer["role"] != "learner", "responds": peer["reachable"]}
+    if peer["name"] != status["name"]:
+        return record
+    store = status["archive"]["store"] if status["archive"] else ""
+    return record | {
+        "unreached": [each["name"] for each in status["peers"] if not each["reachable"]],
+        "alarms": status["alarms"],
+        "settings": shared_settings(store=store, requires_token=False, has_client_ca=False),
+    }
 
 
 def unreachable_node(number: int) -> Node:

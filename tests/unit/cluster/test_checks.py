@@ -108,31 +108,23 @@ def test_recently_slow_disk_is_reported() -> None:
 def test_space_check_follows_the_nodes_alarms(alarm: str, state: str) -> None:
     room = {"disk_free_bytes": 5 << 30, "quota_bytes": 2000}
     assert capacity_check(node(1, room=room)) == Check(
-        "room", "ok", "5.0 GiB of disk free, 10 of 2000 bytes used"
+        "room", "ok", "5.0 GiB of disk free, 10 B of 2.0 KiB used"
     )
     low_on_space = node(1, room=room, alarms=[{"name": alarm, "detail": "delete keys"}])
     assert capacity_check(low_on_space) == Check("room", state, "delete keys")
 
 
 def node_with_clock(number: int, offset_s: float, latency_s: float = 0.01) -> Node:
-    status = node(number, time=0.0)
+    status = node(number)
     status.offset_s, status.latency_s = offset_s, latency_s
     return status
 
 
 def test_secret_rotation_steps_are_reported() -> None:
     def report(secrets: tuple[int, int], old: str = "", unreachable: str = "") -> str:
-        nodes = [node(number, cluster_secrets=count) for number, count in enumerate(secrets, 1)]
-        for member in nodes:
-            member.status["peers"] = [
-                {
-                    "name": name,
-                    "role": "follower",
-                    "reachable": name != unreachable,
-                    "old_secret": name == old,
-                }
-                for name in ("n1", "n2")
-            ]
+        listed = peers(unreachable != "n1", unreachable != "n2")
+        listed = [peer | {"old_secret": peer["name"] == old} for peer in listed]
+        nodes = [node(number, cluster_secrets=count, peers=listed) for number, count in enumerate(secrets, 1)]
         check = secret_check(nodes)
         return f"{check.state} {check.detail}"
 
@@ -183,7 +175,7 @@ def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
         unreachable_node(3),
     ]
     checks = list(node_checks(nodes, LIMITS))
-    assert Check("node", "warn", "n1 at http://h1:8400 can't reach n2 at their raft addresses") in checks
+    assert Check("node", "warn", "n1 at http://h1:8400 can't reach n2 at its raft address") in checks
     assert Check("node", "fail", "n2 at http://h2:8400: no leader is known here") in checks
     assert Check("node", "fail", "n3: refused") in checks
     assert Check("n4: alarm", "fail", "pool is full") in checks
@@ -227,7 +219,6 @@ RESTORES = {"enabled": True, "join": False, "members": MEMBERS}
     ("third", "state", "detail"),
     [
         (RESTORES, "ok", "enabled on n1, n2, n3"),
-        (None, "ok", "enabled on n1, n2"),  # Its release does not report the settings.
         (RESTORES | {"enabled": False}, "warn", "set --auto-restore on n3."),
         (RESTORES | {"join": True}, "warn", "remove --join on n3."),
         (RESTORES | {"members": MEMBERS[1:]}, "warn", "n3=h3:8401 in --member on n3."),
@@ -236,7 +227,7 @@ RESTORES = {"enabled": True, "join": False, "members": MEMBERS}
     ],
 )
 def test_settings_that_would_block_an_automatic_restore_are_named(third, state: str, detail: str) -> None:
-    last = node(3) if third is None else node(3, auto_restore=third)
+    last = node(3, auto_restore=third)
     (check,) = auto_restore_checks(
         [node(1, leads=True, auto_restore=RESTORES), node(2, auto_restore=RESTORES), last]
     )

@@ -55,13 +55,11 @@ def test_doctor_warns_if_the_quorum_needs_one_zone(zones, expected):
 
 
 @pytest.mark.parametrize(
-    ("priority", "is_distant", "level", "words"),
-    [(0, False, 8, "upgrade"), (50, True, 9, "high latency to"), (50, False, 8, ""), (100, True, 9, "")],
+    ("priority", "is_distant", "words"),
+    [(0, False, ""), (50, True, "high latency to"), (50, False, ""), (100, True, "")],
 )
-def test_doctor_says_why_the_leader_is_misplaced(priority, is_distant, level, words):
-    nodes = knowing(
-        [MemberRecord("n1", leader_priority=priority, is_distant=is_distant)], protocol_level=level
-    )
+def test_doctor_says_why_the_leader_is_misplaced(priority, is_distant, words):
+    nodes = knowing([MemberRecord("n1", leader_priority=priority, is_distant=is_distant)])
     assert [words in each.detail for each in leader_checks(nodes)] == [True] * bool(words)
 
 

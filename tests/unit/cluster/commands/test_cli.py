@@ -24,6 +24,7 @@ from raftkv.client import Client
 from raftkv.client.responses import transient
 from raftkv.client.waiting import on_retry
 from tests.unit.cluster.commands.running import node, run, run_against, terminal
+from tests.unit.cluster.statuses import single_node_status
 from tests.unit.fake_node import Drop, Reply, Word, problem, written
 
 __all__ = ["terminal"]  # a fixture
@@ -614,22 +615,13 @@ def test_truncated_export_leaves_the_file_unchanged(tmp_path: Path) -> None:
 
 
 def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
-    own_entry = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
-    leader_status = {
-        "name": "n1",
-        "role": "leader",
-        "leader": "n1",
-        "term": 3,
-        "commit_index": 9,
-        "applied_index": 9,
-    }
-    leader_status |= {"revision": 5, "keys": 2, "bytes": 10, "ready": True, "peers": [own_entry]}
+    leader_status = single_node_status(commit_index=9, applied_index=9, keys=2)
     with node(Reply(200, json.dumps(leader_status).encode())) as fake:
         url = fake.url
         result = run_against(fake, "status")
         assert result.exit_code == 0
         assert result.stdout.splitlines()[1] == f"{url}\tn1\tleader\tn1\t3\t9\t9\t5\t2\t10"
-        assert "build: interpreted\n" in result.stderr, "an older release reports no build"
+        assert "build: interpreted\n" in result.stderr
         document = json.loads(run_against(fake, "status", "-o", "json").stdout)
         assert document["nodes"][0]["leader"] == "n1"
     result = run("status", "--endpoints", url, "--timeout", "0.2")
@@ -645,11 +637,9 @@ def test_status_fits_the_terminal_and_leaves_nothing_out(
     width: int, tables: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
-    own_entry = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
-    status = {"name": "n1", "role": "leader", "leader": "n1", "ready": True, "peers": [own_entry]}
     numbers = {"term": 3, "commit_index": 90000002, "applied_index": 90000001, "revision": 80000000}
     numbers |= {"keys": 1000000, "bytes": 2000000000}
-    with node(Reply(200, json.dumps(status | numbers).encode())) as fake:
+    with node(Reply(200, json.dumps(single_node_status(**numbers)).encode())) as fake:
         url = fake.url
         result = run_against(fake, "status")
     lines = result.stdout.splitlines()

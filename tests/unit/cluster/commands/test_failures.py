@@ -10,7 +10,6 @@ from cluster.commands import failures
 from raftkv.client import ClientError
 from raftkv.client.responses import deadline_exceeded, transient
 from raftkv.client.retry import Attempts
-from raftkv.raft.core.quorum import missing_quorum
 
 
 def test_a_retry_is_reported_with_the_advice_for_its_cause(monkeypatch, capsys) -> None:
@@ -47,13 +46,13 @@ def test_advice_follows_the_error_code_and_not_a_key_in_the_message(code, advice
         (deadline_exceeded(), transient("forbidden", f"cannot read '{deadline_exceeded()}'"), "--timeout"),
         (deadline_exceeded(), transient("deadline", "the client's thread is blocked"), "--timeout"),
         (
-            ClientError(transient("no_leader", missing_quorum(["n1", "n2"], {"n2": 9}))),
-            transient("no_leader", "an election is in progress"),
+            ClientError(replace(transient("no_leader", "any text"), fields={"cause": "no_quorum"})),
+            transient("forbidden", "cannot read 'NO QUORUM'"),
             "cluster recover",
         ),
         (
             ClientError(replace(transient("no_leader", "any text"), fields={"cause": "no_quorum"})),
-            transient("forbidden", "cannot read 'NO QUORUM'"),
+            transient("no_leader", "an election is in progress"),
             "cluster recover",
         ),
     ],

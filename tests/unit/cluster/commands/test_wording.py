@@ -13,6 +13,7 @@ from raftkv.system.phrases import counted
 from tests.documentation.examples import output_matches
 from tests.unit.cluster.commands.running import node, run, run_against
 from tests.unit.cluster.commands.terminal import on_terminal
+from tests.unit.cluster.statuses import single_node_status
 from tests.unit.fake_node import Reply, problem
 
 
@@ -118,11 +119,8 @@ def test_serve_names_all_that_is_missing(monkeypatch):
 
 
 def test_status_groups_alarms_only_on_a_terminal():
-    peer = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
     alarms = [{"name": name, "detail": "s3://kv: gone"} for name in ("archive_failing", "mirror_failing")]
-    status = dict.fromkeys(("term", "commit_index", "applied_index", "revision", "keys", "bytes"), 1)
-    status |= {"name": "n1", "role": "leader", "leader": "n1", "ready": True, "peers": [peer]}
-    status |= {"alarms": alarms, "archive": {"store": "s3://kv"}}
+    status = single_node_status(alarms=alarms, archive={"store": "s3://kv"})
     with node(Reply(200, json.dumps(status).encode())) as fake:
         assert "problem: n1 raises mirror_failing: s3://kv: gone" in run_against(fake, "status").stderr
         shown = on_terminal(run_against, fake, "status").stderr
