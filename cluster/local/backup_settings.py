@@ -174,9 +174,8 @@ def trial_ceph_dir(data_dir: Path, *, restores: bool = False) -> Path | None:
     saved = _load(data_dir, ignores_damage=True, outlives_members=restores).current
     if saved is None or saved.url != _TRIAL_STORE:
         return None
-    default = Path(
-        os.environ.get("CEPH_DIR") or "raftkv-ceph", "ceph.conf"
-    )  # A file of 0.7.0 has no variables.
+    # A file that 0.7.0 saved has no variables.
+    default = Path(os.environ.get("CEPH_DIR") or "raftkv-ceph", "ceph.conf")
     directory = Path(saved.variables.get("RAFTKV_CEPH_CONF", default)).parent
     return directory if (directory / "created").exists() else None
 
