@@ -53,7 +53,6 @@ class StoredBackups:
         self._step = step
         self.snapshots = PublishedSnapshots(store, cluster)
         self.log = StoredLog(store, cluster)
-        self.copied_index = 0  # the last log entry that this object has copied
 
     def verify_due(self, numbers: Container[int]) -> None:
         """Verifies the snapshots and log sections that are due. `numbers` are keys of `scheduled_sizes`."""
@@ -264,9 +263,11 @@ class StoredBackups:
         self._store.guarded.rewrite(object_name(self._cluster, first), data)
         self._store.change(self._cluster, partial(with_patch, patch=Extent(first, last)))
 
-    def extend_log(self, compared: Comparison) -> None:
-        """Appends the origin's later entries. It copies entries rather than objects, because the two stores
-        may divide the same log into different ranges. Entries that the origin has lost become a gap.
+    def extend_log(self, compared: Comparison) -> int:
+        """Appends the origin's later entries, and returns where the log now ends, or 0 if there is none.
+
+        It copies entries rather than objects, because the two stores may divide the same log into different
+        ranges. Entries that the origin has lost become a gap.
         """
         origin, end = compared.origin, compared.copy.newest
         snapshot, floor = origin.catalogue.newest_intact, origin.catalogue.values_floor
@@ -284,11 +285,14 @@ class StoredBackups:
                 self._store.change(self._cluster, partial(raise_floor, index=floor))
                 own_floor = floor
             end = self.log.add(end, _addition(source, end.last + 1, snapshot))
-            self.copied_index = end.last
-        if end is None or origin.newest is None or origin.newest.last != end.last:
-            return
-        if end.is_sealed_by(snapshot) or _is_heartbeat_due(origin.newest, end):
-            self.log.add(end, _addition(origin.newest.range, end.last + 1, snapshot))  # It has no entries.
+        if end is None:
+            return 0
+        newest = origin.newest
+        if newest is None or newest.last != end.last:
+            return end.last
+        if end.is_sealed_by(snapshot) or _is_heartbeat_due(newest, end):
+            self.log.add(end, _addition(newest.range, end.last + 1, snapshot))  # It has no entries.
+        return end.last
 
     def _note_unread_start(self, listed: Catalogue, first: int) -> None:
         """Records the entries that the origin lists before `first`, its first readable one, as lost here.

@@ -38,6 +38,24 @@ class _State(Enum):
     OTHER_HISTORY = auto()  # It must not be listed, because members write their uploads to a listed mirror.
 
 
+class _Event(Enum):
+    FORGOTTEN = auto()  # The term, a store or the mirror's contents have changed, so `_Known` is dropped.
+    CAUGHT_UP = auto()
+    DIFFERS = auto()  # A round has found another history.
+    UNAVAILABLE = auto()  # A round has failed because of a store, which may be another one when it is back.
+    ABORTED = auto()  # A round has failed for another reason, which says nothing about the mirror's history.
+
+
+# Every change of the state. An event leaves a state as it is if its row doesn't list that state.
+_TRANSITIONS: Final[dict[_Event, dict[_State, _State]]] = {
+    _Event.FORGOTTEN: dict.fromkeys(_State, _State.UNCONFIRMED),
+    _Event.CAUGHT_UP: dict.fromkeys(_State, _State.CAUGHT_UP),
+    _Event.DIFFERS: dict.fromkeys(_State, _State.OTHER_HISTORY),
+    _Event.UNAVAILABLE: dict.fromkeys(_State, _State.UNCONFIRMED),
+    _Event.ABORTED: {_State.CAUGHT_UP: _State.UNCONFIRMED},
+}
+
+
 @dataclass(slots=True)
 class _Known:
     """What the rounds have found out about the mirror. It lasts until a migration, or a change of the
@@ -97,8 +115,8 @@ class Mirroring:
         """Returns True if the next round is due at once."""
         membership, values = self._member.committed_membership(), self._values
         if self._job.term is None or membership is None or membership.stores is None:
-            self._state, self._known, self._mirrored_at = _State.UNCONFIRMED, None, None
-            self.pinned_snapshot_alarm = ""
+            self._forget()
+            self._mirrored_at, self.pinned_snapshot_alarm = None, ""
             values.mirror.on_not_leading()
             return False
         if values.stores.mirror_of(membership.store) is None:
@@ -106,22 +124,32 @@ class Mirroring:
         try:
             return await self._round(membership.cluster, membership.stores)
         except StoreUnavailable as error:
-            if self._known is not None and is_full(error) and self._state is _State.CAUGHT_UP:
-                # While the mirror is full, passes fail before they notice the objects that members have just
-                # uploaded there, so pruning could not free those. List it once more to find them.
-                self._known.replica.invalidate_listing()
-            differs = error.reason == OTHER_HISTORY
-            self._state = _State.OTHER_HISTORY if differs else _State.UNCONFIRMED
-            values.ancestry.on_trouble(self._mirror.url, "differs" if differs else "fails")
-            if self._known is not None and not is_full(error):  # It may be another store when it is back.
-                self._known.index = 0
-                self._known.replica.invalidate_listing()
-            values.mirror.is_failing = True
+            self._on_unavailable(error)
             raise
         except Exception:
-            if self._state is _State.CAUGHT_UP:
-                self._state = _State.UNCONFIRMED
+            self._on(_Event.ABORTED)
             raise
+
+    def _on(self, event: _Event) -> None:
+        self._state = _TRANSITIONS[event].get(self._state, self._state)
+
+    def _forget(self) -> None:
+        self._known = None
+        self._on(_Event.FORGOTTEN)
+
+    def _on_unavailable(self, error: StoreUnavailable) -> None:
+        known = self._known
+        if known is not None and not is_full(error):  # It may be another store when it is back.
+            known.index = 0
+            known.replica.invalidate_listing()
+        elif known is not None and self._state is _State.CAUGHT_UP:
+            # While the mirror is full, passes fail before they notice the objects that members have just
+            # uploaded there, so pruning could not free those. List it once more to find them.
+            known.replica.invalidate_listing()
+        differs = error.reason == OTHER_HISTORY
+        self._on(_Event.DIFFERS if differs else _Event.UNAVAILABLE)
+        self._values.ancestry.on_trouble(self._mirror.url, "differs" if differs else "fails")
+        self._values.mirror.on_failed()
 
     async def _round(self, cluster: str, listed: StoreList) -> bool:
         """Checks both stores, and brings the mirror up to date."""
@@ -137,16 +165,16 @@ class Mirroring:
         known = await self._identify(cluster, listed, store)
         compared = await known.replica.compare(store, known.stores.copies[0], values.ancestry)
         if compared.copy.last_index < known.index:  # The mirror was replaced or rolled back.
-            self._state, self._known = _State.UNCONFIRMED, None
+            self._forget()
             return True
 
         done = await self._catch_up(known, compared, [store, *await values.reach_all(listed.leaving)])
         if self._state is not _State.CAUGHT_UP:  # A former primary store is marked as superseded.
             await job.call(partial(clear_superseded, self._mirror, cluster))
-        known.index = max(compared.copy.last_index, known.replica.backups.copied_index)
-        known.replica.backups.copied_index = 0
+        known.index = max(compared.copy.last_index, done.copied_index)
         values.mirror.on_caught_up(unmirrored_bytes)
-        self._state, self._mirrored_at = _State.CAUGHT_UP, began
+        self._on(_Event.CAUGHT_UP)
+        self._mirrored_at = began
         return done.has_more
 
     async def _identify(self, cluster: str, listed: StoreList, store: BackupStore) -> _Known:
@@ -154,9 +182,9 @@ class Mirroring:
         found = await self._job.call(partial(identify_mirror, store, listed, self._mirror, cluster))
         known, stores = self._known, StoreList(listed.primary, (found,))
         if known is None or (known.term, known.stores) != (self._job.term, stores):
+            self._forget()
             replica = Replica(self._mirror, cluster, self._member, self._job)
             known = self._known = _Known(self._job.term, stores, replica)
-            self._state = _State.UNCONFIRMED
         return known
 
     async def _catch_up(self, known: _Known, compared: Comparison, sources: list[BackupStore]) -> PassOutcome:

@@ -87,6 +87,7 @@ class PassOutcome:
     bytes: int = 0  # The size of the values that were read.
     repaired: list[int] = field(default_factory=list)  # not those that were copied here for the first time
     unavailable: list[int] = field(default_factory=list)  # They were looked for in every store, in vain.
+    copied_index: int = 0  # where the log ends, if the pass has extended it
     has_read_due: bool = False
     has_more: bool = False  # whether the next pass is due at once
 
@@ -323,7 +324,7 @@ class Replica:
                     self.backups.supply_log(each.extent, work.backup_sources())
                 else:
                     assert work.settings.compared is not None
-                    self.backups.extend_log(work.settings.compared)
+                    work.outcome.copied_index = self.backups.extend_log(work.settings.compared)
             except StoreUnavailable as error:
                 if not (work.settings.is_primary and is_full(error)):
                     raise

@@ -62,6 +62,9 @@ class MirrorWriter:
         self.is_failing = False
         self.unmirrored_bytes -= copied_bytes
 
+    def on_failed(self) -> None:
+        self.is_failing = True
+
     def on_not_leading(self) -> None:
         """The next leader copies what the mirror lacks, or reports that it can't."""
         self.is_failing = False
@@ -150,5 +153,5 @@ class MirrorWriter:
         try:
             await self._background.submit(checked, size=size)
         except StoreUnavailable:
-            self.is_failing = True
+            self.on_failed()
             raise
