@@ -16,8 +16,60 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Final, assert_never
 
 from raftkv.model import Member
+
+_LOST_MIRROR: Final = "If the mirror is permanently lost, start the nodes without --mirror"
+
+
+@dataclass(frozen=True, slots=True)
+class DamagedRecord:
+    """The store's list of clusters is unreadable."""
+
+    url: str
+
+
+@dataclass(frozen=True, slots=True)
+class UnfinishedCopy:
+    """A migration or a new mirror has only begun to copy a cluster into the store."""
+
+    url: str
+    cluster: str
+    source_url: str  # empty if it is unknown
+
+
+@dataclass(frozen=True, slots=True)
+class BackupOnlyInMirror:
+    url: str
+    mirror_url: str
+
+
+@dataclass(frozen=True, slots=True)
+class UnreadableMirror:
+    error: str
+
+
+Finding = DamagedRecord | UnfinishedCopy | BackupOnlyInMirror | UnreadableMirror
+
+
+@dataclass(frozen=True, slots=True)
+class Empty:
+    """Neither the store nor its mirror has a backup."""
+
+
+@dataclass(frozen=True, slots=True)
+class Incomplete:
+    """There may be backups that the store doesn't list."""
+
+    findings: tuple[Finding, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Competing:
+    """The clusters that may be current, unless exactly one is."""
+
+    clusters: Collection[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,9 +77,10 @@ class Current:
     """The only current cluster in a store."""
 
     cluster: str
-    members: tuple[Member, ...] = ()  # its latest members
+    members: tuple[Member, ...] = ()  # its latest members; empty if its backup is unreadable
     needs_auth_flag: bool = False  # It has tokens, which only `--auth tokens` enforces.
-    doubts: tuple[str, ...] = ()  # why its backup may not end with its latest state
+    is_mirror_missing: bool = False  # It had a mirror, and this node's `--mirror` is empty.
+    possible_losses: tuple[str, ...] = ()  # what a strict restore would reject, or warn of
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,9 +88,7 @@ class Inspection:
     """What a member has found in its store, apart from declared copies."""
 
     options: str  # These open that store on the command line.
-    current: Current | None = None
-    competing: Collection[str] = ()  # the clusters that may be current, unless exactly one is
-    doubts: tuple[str, ...] = ()  # why there may be backups that are not listed
+    found: Empty | Incomplete | Competing | Current
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,19 +115,48 @@ Decision = Bootstrap | Restore | Wait
 
 def decide(inspection: Inspection, members: Sequence[Member], *, requires_tokens: bool) -> Decision:
     """`members` are the configured ones, and `requires_tokens` is whether this node has `--auth tokens`."""
-    if inspection.doubts:
-        return Wait(f"{'; '.join(inspection.doubts)}. {manual_restore('--from URL')}")
     options = inspection.options
-    if names := ", ".join(sorted(inspection.competing)):
-        return Wait(
-            f"the backup store has several clusters that may be current: {names}. Compare them with `raftkv "
-            f"backup status {options}`, and delete those that nobody needs with `raftkv backup "
-            f"remove-cluster ID {options}`, and likewise in any mirror. That is possible an hour after a "
-            "cluster has stopped. "
-            f"{manual_restore(f'{options} --cluster ID')}"
-        )
-    if (found := inspection.current) is None:
-        return Bootstrap()
+    match inspection.found:
+        case Empty():
+            return Bootstrap()
+        case Incomplete(findings):
+            problems = "; ".join(_describe(finding, options) for finding in findings)
+            return Wait(f"{problems}. {manual_restore('--from URL')}")
+        case Competing(clusters):
+            return Wait(
+                f"the backup store has several clusters that may be current: {', '.join(sorted(clusters))}. "
+                f"Compare them with `raftkv backup status {options}`, and delete those that nobody needs "
+                f"with `raftkv backup remove-cluster ID {options}`, and likewise in any mirror. That is "
+                f"possible an hour after a cluster has stopped. {manual_restore(f'{options} --cluster ID')}"
+            )
+        case Current() as current:
+            return _decide_on(current, options, members, requires_tokens=requires_tokens)
+        case other:
+            assert_never(other)
+
+
+def _describe(finding: Finding, options: str) -> str:
+    match finding:
+        case DamagedRecord(url):
+            return f"the list of clusters in {url} is damaged"
+        case UnfinishedCopy(url, cluster, source_url):
+            return (
+                f"{url} has an unfinished copy of cluster {cluster}. To restore that cluster, set "
+                f"--snapshots to {source_url or 'the store that it came from'}. Otherwise, delete the copy "
+                f"with `raftkv backup remove-cluster {cluster} {options} --delete-values`"
+            )
+        case BackupOnlyInMirror(url, mirror_url):
+            return (
+                f"{url} has no backup, but its mirror {mirror_url} has: check that the backup store is "
+                "mounted"
+            )
+        case UnreadableMirror(error):
+            return f"the mirror may have later writes, but can't be read: {error}. {_LOST_MIRROR}"
+        case other:
+            assert_never(other)
+
+
+def _decide_on(found: Current, options: str, members: Sequence[Member], *, requires_tokens: bool) -> Decision:
     manually = manual_restore(f"{options} --cluster {found.cluster}")
     if found.members and _addresses(found.members) != _addresses(members):
         return Wait(
@@ -85,8 +165,10 @@ def decide(inspection: Inspection, members: Sequence[Member], *, requires_tokens
             "--snapshots to a backup store of its own. Otherwise, start exactly those members, with the same "
             f"--member list and without --join. {manually}"
         )
-    if found.doubts or not found.members:
-        doubts = "; ".join(found.doubts) or "neither a snapshot nor its log can be read"
+    if found.is_mirror_missing or found.possible_losses or not found.members:
+        missing = [f"its mirror was not found: check that it is mounted. {_LOST_MIRROR}"]
+        reasons = [*missing, *found.possible_losses] if found.is_mirror_missing else found.possible_losses
+        doubts = "; ".join(reasons) or "neither a snapshot nor its log can be read"
         return Wait(
             f"the backup of cluster {found.cluster} may be missing writes: {doubts}. "
             f"{manual_restore(f'--from URL --cluster {found.cluster}')}"

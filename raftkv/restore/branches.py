@@ -7,7 +7,7 @@ clients have used.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.reading.moments import text_of
@@ -55,15 +55,14 @@ def _supersedes(relation: Relation, branch: Timeline, own: Timeline) -> bool:
 
 def _adds_writes(relation: Relation, branch: Timeline, own: Timeline) -> bool:
     """False if the branch is known to have begun with data that `own` has too, and to be unchanged since."""
-    own_has_revision: dict[Relation, Callable[[int], bool]] = {
-        Relation.SUCCESSOR: lambda revision: revision <= own.last_revision,
-        Relation.SIBLING: lambda revision: any(gap.before == revision for gap in _gaps(own)),
-        Relation.PREDECESSOR: lambda _: False,
-        Relation.SAME_ADDRESSES: lambda _: False,
-    }
+    if relation not in (Relation.SUCCESSOR, Relation.SIBLING):
+        return True
     try:
-        revision = _unchanged_since(branch)
-        return revision is None or not own_has_revision[relation](revision)
+        if (revision := _unchanged_since(branch)) is None:
+            return True
+        if relation is Relation.SUCCESSOR:
+            return revision > own.last_revision
+        return all(gap.before != revision for gap in _gaps(own))
     except (RaftkvError, ValueError):
         return True
 
@@ -84,7 +83,6 @@ def _unchanged_since(backup: Timeline) -> int | None:
 
 def _knows_last_revision(backup: Timeline) -> bool:
     newest = backup.newest
-    # An early release did not record the revision of its log.
     is_unrecorded = newest is not None and newest.range.entries and not newest.range.head.revision
     return not (backup.end_is_unknown or successor_of(backup.store, backup.cluster) or is_unrecorded)
 

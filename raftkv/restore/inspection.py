@@ -15,48 +15,65 @@ from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.reading.tokens import staleness_of
 from raftkv.backup.tiered.objects import parse_part_name
 from raftkv.errors import RaftkvError
-from raftkv.restore.automatic import Current, Inspection
+from raftkv.restore.automatic import (
+    BackupOnlyInMirror,
+    Competing,
+    Current,
+    DamagedRecord,
+    Empty,
+    Finding,
+    Incomplete,
+    Inspection,
+    UnfinishedCopy,
+    UnreadableMirror,
+)
 from raftkv.restore.later_writes import OpenStore
 from raftkv.restore.restore_plan import automatic_plan
 from raftkv.restore.source_check import LossPolicy, SourceCheck
-
-_LOST_MIRROR = "If the mirror is permanently lost, start the nodes without --mirror"
 
 
 def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", instance: str = "") -> Inspection:
     """`instance` is the ID of this node's disk. Raises RaftkvError if the store can't be read."""
     with open_store(url) as store:
         survey = read_survey(store)
-        clusters, doubts, mirror_id = _clusters_with_backups(store, survey, instance), [], None
-        if not clusters and store.id() is None and store.bucket.load(RECORD) is not None:
-            doubts.append(f"the list of clusters in {store.url} is damaged")
-        if store.id() is not None:
-            doubts += _unfinished_copies(store, survey, has_backups=bool(clusters))
+        clusters = _clusters_with_backups(store, survey, instance)
+        findings = list(_check_store(store, survey, has_backups=bool(clusters)))
+        mirror_id = None
         if mirror_url:
             try:
                 with open_store(mirror_url) as mirror:
                     mirror_id = mirror.id()
                     if not clusters and mirror.clusters():
-                        doubts.append(
-                            f"{store.url} has no backup, but its mirror {mirror.url} has: check that the "
-                            "backup store is mounted"
-                        )
+                        findings.append(BackupOnlyInMirror(store.url, mirror.url))
                     elif not clusters:
                         _check_mounted(mirror)
             except RaftkvError as error:
-                doubts.append(f"the mirror may have later writes, but can't be read: {error}. {_LOST_MIRROR}")
-        if not clusters and not doubts:
+                findings.append(UnreadableMirror(str(error)))
+        if findings:
+            return Inspection(store.options, Incomplete(tuple(findings)))
+        if not clusters:
             _check_mounted(store)
+            return Inspection(store.options, Empty())
         candidates = survey.candidates(clusters)
         current = [cluster for cluster, rivals in candidates.items() if not rivals]
-        if doubts or len(current) != 1:
-            competing = set(candidates).union(*candidates.values()) or clusters
-            return Inspection(store.options, competing=competing, doubts=tuple(doubts))
+        if len(current) != 1:
+            return Inspection(
+                store.options, Competing(set(candidates).union(*candidates.values()) or clusters)
+            )
         found = _examine(store, current[0], url, open_store, mirror_url, is_mirror_empty=mirror_id is None)
         return Inspection(store.options, found)
 
 
-def _unfinished_copies(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[str]:
+def _check_store(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[Finding]:
+    if store.id() is not None:
+        yield from _unfinished_copies(store, survey, has_backups=has_backups)
+    elif not has_backups and store.bucket.load(RECORD) is not None:
+        yield DamagedRecord(store.url)
+
+
+def _unfinished_copies(
+    store: BackupStore, survey: Survey[Timeline], *, has_backups: bool
+) -> Iterator[Finding]:
     """A move and a new mirror copy all offloaded values first, and only then does the store list the cluster.
     Beside a backup, values alone mean nothing, because a restore that has not finished leaves them too."""
     names = store.bucket.names("")
@@ -65,12 +82,7 @@ def _unfinished_copies(store: BackupStore, survey: Survey[Timeline], *, has_back
     for cluster in sorted((moved | with_values) - set(survey.stored)):
         previous = load_move(store, cluster).document.needed
         if (previous or cluster in with_values) and not survey.successors(cluster):
-            source = previous[0].url if previous else "the store that it came from"
-            yield (
-                f"{store.url} has an unfinished copy of cluster {cluster}. To restore that cluster, set "
-                f"--snapshots to {source}. Otherwise, delete the copy with `raftkv backup remove-cluster "
-                f"{cluster} {store.options} --delete-values`"
-            )
+            yield UnfinishedCopy(store.url, cluster, previous[0].url if previous else "")
 
 
 def _check_mounted(store: BackupStore) -> None:
@@ -108,20 +120,18 @@ def _examine(
     *,
     is_mirror_empty: bool,
 ) -> Current:
-    """Whatever would stop a strict restore, or cause a warning there, is a doubt."""
-    backup, doubts, warnings = BackupHistory(store, cluster), list[str](), list[str]()
+    backup, warnings = BackupHistory(store, cluster), list[str]()
     if (membership := backup.last_membership()) is None:
         return Current(cluster)
-    if mirror_url and is_mirror_empty and membership.copies:
-        doubts.append(f"its mirror was not found: check that it is mounted. {_LOST_MIRROR}")
     policy = LossPolicy(is_strict=True, other_stores=(mirror_url,), warn=warnings.append)
     check = SourceCheck(store, url, Target(cluster=cluster), lambda _: None, is_drill=False)
     check.find_possible_losses(url, policy, open_store)
-    doubts += filter(None, (*check.losses, *warnings, staleness_of(backup)))
+    losses = filter(None, (*check.losses, *warnings, staleness_of(backup)))
     tokens = backup.newest_tokens()
     return Current(
         cluster,
         members=membership.members,
         needs_auth_flag=tokens.has_tokens and not tokens.state.enabled,
-        doubts=tuple(dict.fromkeys(doubts)),
+        is_mirror_missing=bool(mirror_url and is_mirror_empty and membership.copies),
+        possible_losses=tuple(dict.fromkeys(losses)),
     )
