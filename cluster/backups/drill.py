@@ -127,8 +127,7 @@ def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
         return
     # The digests are comparable only if both snapshots cut the state into pages in the same way.
     if manifest.cutting == written.cutting:
-        # A restore writes the oldest format (protocol level) that can hold the state, and that format may
-        # have another page layout.
+        # The source may have another format than a restore writes, and so another page layout.
         alike = written if written.layout is manifest.layout else manifest_like(manifest, recovered.machine)
         yield Check("sha256 of the state", manifest.sha256, alike.sha256)
     yield Check("keys", manifest.keys, written.keys)

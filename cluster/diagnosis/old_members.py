@@ -89,7 +89,10 @@ async def _ask(member: Member, cluster: str, tls: ssl.SSLContext, answers: Answe
             answers.failures[name] = f"the server at {url} is not a member of this cluster"
             return
         if (revision := alive.headers.get("raftkv-revision", "")).isdecimal():
-            answers.positions[name] = Position(int(revision), _log_end(alive.body))
+            if (log_end := _log_end(alive.body)) is None:
+                answers.unclear[name] = "it does not report where its log ends"
+                return
+            answers.positions[name] = Position(int(revision), log_end)
         try:
             if await _has_leader(client, url):
                 answers.serving.append(name)

@@ -157,7 +157,7 @@ class Agent:
             predecessors=tuple(each.cluster for each in initial.predecessors),
             revision=position.revision,
             has_writes=has_client_writes(position.revision, lambda: not status["keys"]),
-            log_end=tuple(position.log_end or (0, 0)),
+            log_end=tuple(position.log_end),
             voters=tuple(each["name"] for each in members if each["role"] != "learner"),
             members=tuple(each["name"] for each in members),
             verdict=_verdict_in(status) if status else None,

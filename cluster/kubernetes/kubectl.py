@@ -119,8 +119,6 @@ class Kubectl:
         if result.returncode == 0:
             return result.stdout
         message = result.stderr.partition("command terminated with exit code")[0].strip()
-        if "No module named 'cluster.kubernetes'" in message:
-            raise Rejected("this command requires image version 0.9.0 or later")
         # kubectl itself exits with 1, and passes on the agent's code.
         kind = {EXIT_UNAVAILABLE: NotYet, EXIT_USAGE: Rejected}.get(result.returncode)
         kind = kind or next((error for text, error in _ERRORS.items() if text in message), RecoveryError)

@@ -111,7 +111,7 @@ class Workload:
     def check_version(pod: Object) -> None:
         if "valueFrom" not in variables_of(pod).get("RAFTKV_JOIN", {}):
             raise Rejected(
-                "this command requires that all pods have chart version 0.9.0 or later. For an older chart, "
+                "this command requires that all pods have chart version 0.11.0 or later. For an older chart, "
                 "follow the recovery procedure in the manual of its release"
             )
 

@@ -32,10 +32,10 @@ OpenStore = Callable[[str], AbstractContextManager[BackupStore]]
 
 
 class Position(NamedTuple):
-    """A running member's applied revision and the end of its log, which releases before 0.8.0 omit."""
+    """A running member's applied revision and the end of its log."""
 
     revision: int
-    log_end: LogEnd | None
+    log_end: LogEnd
 
 
 class OwnLog(NamedTuple):
@@ -61,16 +61,12 @@ class LaterWrites:
 
 def on_members(disk: Salvaged, positions: Mapping[str, Position]) -> Iterator[LaterWrites]:
     for name, (revision, end) in sorted(positions.items()):
-        is_later = revision > disk.recovered.machine.revision if end is None else end > disk.last
-        if not is_later:
-            continue
-        advice = f"has revision {revision}"
-        if end is not None:
-            advice += (
-                f", and a log up to index {end.log_index} of term {end.term} that may contain acknowledged "
-                "writes beyond that revision"
+        if end > disk.last:
+            advice = (
+                f"has revision {revision}, and a log up to index {end.log_index} of term {end.term} that may "
+                f"contain acknowledged writes beyond that revision: recover from {name}"
             )
-        yield LaterWrites(f"member {name}", revision, f"{advice}: recover from {name}")
+            yield LaterWrites(f"member {name}", revision, advice)
 
 
 def in_backups(

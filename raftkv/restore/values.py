@@ -52,7 +52,7 @@ def snapshot_has_values(reader: Reader, manifest: Manifest) -> bool:
 def _only_objects(reader: Reader, manifest: Manifest) -> Machine:
     """Returns a state machine with only the snapshot's table of the objects that hold offloaded values."""
     machine = Machine()
-    if manifest.membership.level >= WITH_STORED_VALUES:
+    if manifest.membership.level >= WITH_STORED_VALUES:  # Otherwise there are none, so no chunk is read.
         for page in read_section(reader, manifest, Section.OBJECTS):
             machine.objects.table.extend(page.keys, page.records)
     return machine

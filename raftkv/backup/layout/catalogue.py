@@ -98,9 +98,8 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
     is_behind: bool = False  # it was rebuilt, and the leader has yet to compare it with another store's
     values_floor: int = 0  # before this index, only snapshots still have their values (`restorable.py`)
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
-    # The damaged value objects, and the details of damage to snapshots and the log. An older release drops
-    # this field when it rewrites the catalogue, and the leader's next repair pass
-    # (`backup/repair/replica.py`) fills it again.
+    # The damaged value objects, and the details of damage to snapshots and the log. If they are lost, the
+    # leader's next repair pass (`backup/repair/replica.py`) finds them again.
     findings: tuple[Damage, ...] = ()
     damaged_ms: int = 0  # the Unix time at which new damage was last found, or 0 if none was
     scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time
@@ -125,8 +124,8 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
 
     @cached_property
     def damage(self) -> tuple[Damage, ...]:
-        """All known damage: the damaged value objects, snapshots and log entries. An older release or a
-        backup command may mark a snapshot or log entries as damaged without adding to `findings`.
+        """All known damage: the damaged value objects, snapshots and log entries. A backup command may
+        mark a snapshot or log entries as damaged without adding to `findings`.
         """
         known = {each.key: each for each in self.findings}
         backups = [

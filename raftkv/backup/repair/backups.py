@@ -199,7 +199,7 @@ class StoredBackups:
             return
         has_same_reason = copied.pinned == upload.pinned
         is_outdated = copied.pin is not Pin.OWN and not has_same_reason
-        # Earlier releases did not mark the pins that they copied, so those are known by their reason.
+        # A mirror may hold copied pins from before `Pin.COPIED` existed. Those are known by their reason.
         is_unmarked_copy = copied.pin is Pin.OWN and has_same_reason
         if is_outdated and upload.pin is Pin.REMOVED:
             self.snapshots.unpin(upload.snapshot)

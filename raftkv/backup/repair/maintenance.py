@@ -116,8 +116,7 @@ class Maintenance:
 
     async def _step(self, job: Job, one_round: Callable[[], Awaitable[bool]], period_s: float) -> float:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
-        # The scrub and the mirror wait until a store is recorded and all members support offloaded values. A
-        # migration does not.
+        # The scrub and the mirror wait until a store is recorded. A migration does not.
         may_run = self._values.ready or job is self._move_job
         job.begin(self._member.leading_term() if may_run else None)
         if job.term is not None and (membership := self._member.committed_membership()) is not None:

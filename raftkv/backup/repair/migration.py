@@ -250,7 +250,7 @@ class Migration:
         """
         votes = partial(self._votes, membership, recorded)
         is_needed = self._member.machine.objects.is_configured or votes().are_ambiguous
-        if not (is_needed and not self._is_alias):
+        if self._is_alias or not is_needed:
             return
         if await _poll(lambda: votes().majority_has_found(store), FIND_POLLS):
             return
@@ -356,7 +356,7 @@ class Migration:
         cluster has never moved."""
         store, cluster, call = self._stores.of(recorded), membership.cluster, self._job.call
         await call(partial(store.ensure_identity, cluster, recorded))
-        leaving = membership.leaving or self._needed  # At a lower protocol level, the membership lists none.
+        leaving = membership.leaving or self._needed  # A move that began below level 7 has only its record.
         if leaving and not self._values.is_confirmed:
             self._needed = leaving
             return

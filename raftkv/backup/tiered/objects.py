@@ -8,8 +8,7 @@ stored in parts, each under its own name, so that no call to the store moves mor
     part  = "rkv-val" | format u8 | block*            every part but the last has 64 blocks
     block = 64 KiB of the object | CRC-32 u32         the last block may be shorter; little endian
 
-A name does not begin with the cluster id, because `backup remove-cluster` of older releases deletes every
-object whose name does.
+Unlike the names of backups, these do not begin with the cluster id, so a listing of the backups skips them.
 
 The CRC also covers the object's number and the block's offset, so a block in the wrong place is detected. It
 does not cover the cluster, so a restore can copy parts as they are. An encrypted bucket encrypts and

@@ -876,32 +876,30 @@ async def test_a_long_pass_records_what_it_has_found_so_far(start, monkeypatch) 
     assert list(counts.values()) == [0, 1, 2]
 
 
-@pytest.mark.parametrize(("level", "left"), [(6, 1), (7, 0)])
-async def test_the_log_is_patched_only_once_every_member_can_read_that(start, level: int, left: int) -> None:
+async def test_the_log_is_patched_from_the_mirror(start) -> None:
     leader = start(mirror=MIRROR)
-    leader.membership = replace(leader.membership, level=level)
     await write_history(leader)
     leader.buckets[OLD].intact.remove([object_name(CLUSTER, 2)])
     leader.now_s += 100
 
     await run_jobs(leader)
 
-    assert len(recorded(leader)) == left
+    assert len(recorded(leader)) == 0
 
 
-async def test_an_older_leader_and_this_one_pass_on_what_they_know(start) -> None:
+async def test_a_pass_replaces_the_reports_with_the_known_damage(start) -> None:
     def register() -> _ScrubRecord:
         return leader.store(OLD).load(f"{CLUSTER}.scrub", _ScrubRecord).document
 
     leader = start()
     lost, sound = leader.upload(b"a", bytes(50)), leader.upload(b"b")
     await leader.run("scrub")
-    assert register() == _ScrubRecord(snapshots_in(leader).catalogue().scrubbed_ms)
+    assert register() == _ScrubRecord()
     damage(leader.objects(OLD), lost)
     leader.restart(OLD, **NEVER)
     for numbers in ([lost], [lost, sound, 99], [sound]):
         assert report_suspects(leader.store(OLD), CLUSTER, numbers)
-    assert (register().damaged, bool(register().until_ms)) == ((sound, 99, lost), True)
+    assert register().damaged == (sound, 99, lost)
 
     await leader.run("scrub")
 

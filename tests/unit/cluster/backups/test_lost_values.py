@@ -71,7 +71,7 @@ async def test_pruning_keeps_the_last_snapshot_that_can_be_restored(tmp_path: Pa
     leader, snapshots = await leader_with_snapshots(tmp_path, loses_value=is_lost)
     prune = ("snapshot", "prune", "--yes", "--from", copy_of_store(leader, tmp_path).url)
 
-    assert run(*prune, "--keep", "3", "--age-seconds", "1e10").stdout == ""
+    assert run(*prune, "--keep", "3").stdout == ""
     assert run(*prune, "--keep", "1").stdout.split() == snapshots[: 1 if is_lost else 2]
 
 
