@@ -4,7 +4,7 @@
     procedure.py    carries a plan out, in an order that is safe to interrupt
     record.py       the progress record, which also decides between overlapping runs
     helper_pods.py  the temporary pods of a run
-    deployment.py   reads the state of pods, and waits for it to change
+    pod_watcher.py  reads the state of pods, and waits for it to change
     workload.py     the StatefulSet, and the objects that the command creates beside it
     kubectl.py      runs kubectl
     agent.py        runs in a pod, where it examines data and calls the other commands

@@ -11,9 +11,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cluster.kubernetes.deployment import POD_SECONDS_MAX, Deployment, describe, is_terminating
 from cluster.kubernetes.kubectl import Denied, NotYet, Object, OverQuota
 from cluster.kubernetes.plan import RecoveryError, Rejected
+from cluster.kubernetes.pod_watcher import POD_SECONDS_MAX, PodWatcher, describe, is_terminating
 from cluster.kubernetes.record import ProgressRecord
 from cluster.kubernetes.workload import HELPER_SECONDS_MAX
 
@@ -47,10 +47,10 @@ class _NotStarted(NotYet):
 class HelperPods:
     """A helper is identified by the `member` whose volume it mounts. The methods raise RecoveryError."""
 
-    def __init__(self, deployment: Deployment, record: ProgressRecord) -> None:
-        self._deployment = deployment
-        self._kubectl = deployment.kubectl
-        self._workload = deployment.workload
+    def __init__(self, watcher: PodWatcher, record: ProgressRecord) -> None:
+        self._watcher = watcher
+        self._kubectl = watcher.kubectl
+        self._workload = watcher.workload
         self._record = record
         self._helpers: dict[str, Helper] = {}
         self._unmountable: set[str] = set()  # members
@@ -115,11 +115,11 @@ class HelperPods:
             try:
                 self._kubectl.delete(helper.pod)
             except RecoveryError as error:
-                self._deployment.report(f"delete the pod {helper.name}, which is left over: {error}")
+                self._watcher.report(f"delete the pod {helper.name}, which is left over: {error}")
 
     def of_other_runs(self) -> list[Object]:
         own = {helper.name for helper in self._helpers.values()}
-        pods = self._deployment.pods()
+        pods = self._watcher.pods()
         return [pod for name, pod in pods.items() if self._workload.is_helper(pod) and name not in own]
 
     def mounting(self, member: str, pods: dict[str, Object]) -> list[Object]:
@@ -132,19 +132,19 @@ class HelperPods:
         scheduler, so that a cordon can't keep it out. This therefore checks that the machine is ready."""
 
         def find() -> str:
-            pods = self._deployment.pods()
+            pods = self._watcher.pods()
             # An earlier run's helper may keep the volume attached to a machine that the member has left.
             helpers = [pod for pod in self.mounting(member, pods) if pod["status"]["phase"] == "Running"]
             if (user := next(iter(helpers), pods.get(member))) is None:
                 return ""
-            if problem := self._deployment.machine_problem(user):
+            if problem := self._watcher.machine_problem(user):
                 raise NotYet(_explain_machine(user, problem))
             return str(user["spec"].get("nodeName", ""))
 
         if not _volume_of(member):
             return ""
         try:
-            return self._deployment.wait(f"the machine of {member}", find, MACHINE_SECONDS_MAX)
+            return self._watcher.wait(f"the machine of {member}", find, MACHINE_SECONDS_MAX)
         except NotYet as error:
             raise Rejected(str(error)) from error
 
@@ -165,7 +165,7 @@ class HelperPods:
         purpose = f"mount the volume of {member}" if _volume_of(member) else "start"
         left_s = helper.created_at_s + seconds_max - self._kubectl.now_s()
         try:
-            self._deployment.wait(f"the pod {helper.name} to {purpose}", check_running, left_s)
+            self._watcher.wait(f"the pod {helper.name} to {purpose}", check_running, left_s)
         except NotYet as error:
             machine = helper.pod["spec"].get("nodeName")
             if self._machine_of(member) not in ("", machine):  # The volume has moved.
@@ -192,7 +192,7 @@ class HelperPods:
                 denials.append(error)
                 continue
             if is_drill and denials:  # Only a large drill needs more.
-                self._deployment.report(f"retrying with the memory limit of a member: {denials[0]}")
+                self._watcher.report(f"retrying with the memory limit of a member: {denials[0]}")
             self._helpers[member] = Helper(pod, self._kubectl.now_s())
             return self._helpers[member]
         raise next((error for error in denials if isinstance(error, OverQuota)), denials[-1])
@@ -206,7 +206,7 @@ class HelperPods:
                     # Members are visited in turn, so the newest helper is the last to be needed again.
                     self._delete(NO_VOLUME if NO_VOLUME in self._helpers else next(reversed(self._helpers)))
                 if self._deleted:
-                    self._deployment.wait_until_gone(self._deleted)
+                    self._watcher.wait_until_gone(self._deleted)
                     self._deleted, self._freed_at_s = [], self._kubectl.now_s()
                 elif self._kubectl.now_s() - self._freed_at_s >= QUOTA_SECONDS_MAX:
                     raise
@@ -242,7 +242,7 @@ class HelperPods:
             self._record.check_ownership()
             if found:
                 self._check_machine(helper)
-            if reason := self._deployment.eviction_of(pod):
+            if reason := self._watcher.eviction_of(pod):
                 raise RecoveryError(f"the command's pod {helper.name} was evicted: {reason}")
             raise RecoveryError(
                 f"the command's pod {helper.name} was deleted, and Kubernetes has recorded no reason. "
@@ -252,7 +252,7 @@ class HelperPods:
             raise RecoveryError(f"the command's pod {helper.name} has ended: {describe(pod)}")
 
     def _check_machine(self, helper: Helper) -> None:
-        if problem := self._deployment.machine_problem(helper.pod):
+        if problem := self._watcher.machine_problem(helper.pod):
             raise Rejected(_explain_machine(helper.pod, problem))
 
 

@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.kubernetes.deployment import Deployment
 from cluster.kubernetes.helper_pods import HelperPods
 from cluster.kubernetes.kubectl import Conflict, Denied, Kubectl, OverQuota
 from cluster.kubernetes.plan import RecoveryError
+from cluster.kubernetes.pod_watcher import PodWatcher
 from cluster.kubernetes.record import ProgressRecord
 from cluster.kubernetes.workload import Workload
 from tests.chart.rendering import NAMESPACE, container, objects, one
@@ -51,7 +51,7 @@ def check_kubectl(admin_config, directory):
         statefulset = one(chart, "StatefulSet")
         statefulset["spec"]["replicas"] = 0
         workload = Workload(operator.save(statefulset))
-        helpers_fit_the_namespaces_limits(admin, Deployment(operator, workload, print))
+        helpers_fit_the_namespaces_limits(admin, PodWatcher(operator, workload, print))
         a_machine_is_judged_by_its_node_if_that_is_readable(admin, operator, workload)
 
 
@@ -97,17 +97,17 @@ def a_volume_is_retained_except_in_a_dry_run(admin, operator):
     admin.retain("missing")  # A volume that is gone does not block a recovery.
 
 
-def helpers_fit_the_namespaces_limits(admin, deployment):
-    kubectl, workload = deployment.kubectl, deployment.workload
+def helpers_fit_the_namespaces_limits(admin, watcher):
+    kubectl, workload = watcher.kubectl, watcher.workload
     admin.save(
         manifest("LimitRange", "least", spec={"limits": [{"type": "Container", "min": {"memory": "100Mi"}}]})
     )
     admin.save(manifest("ResourceQuota", "one-pod", spec={"hard": {"limits.memory": "1Gi"}}))
     wait_until("the quota applies", lambda: admin.get("resourcequota/one-pod")[0]["status"])
-    helpers = HelperPods(deployment, ProgressRecord(kubectl, workload))
+    helpers = HelperPods(watcher, ProgressRecord(kubectl, workload))
     for member in ("kv-raftkv-0", "kv-raftkv-1"):
         assert helpers.mount(member, "disk", timeout_s=0), "its claim does not exist"
-        ((name, pod),) = (pods := deployment.pods()).items()
+        ((name, pod),) = (pods := watcher.pods()).items()
         assert helpers.mounting(member, pods) == [pod]
         assert container(pod)["resources"]["requests"]["memory"] == "128Mi"
     with pytest.raises(OverQuota, match=r"requested: limits\.memory=1Gi"):
@@ -115,18 +115,18 @@ def helpers_fit_the_namespaces_limits(admin, deployment):
     with pytest.raises(RecoveryError, match="does not have a host"):
         kubectl.run_agent(name, "", 120)
     helpers.close()
-    deployment.wait_until_gone([pod])
+    watcher.wait_until_gone([pod])
 
-    assert not deployment.eviction_of(pod)
+    assert not watcher.eviction_of(pod)
     subject = {"kind": "Pod", "name": name, "namespace": NAMESPACE}
     admin.save(manifest("Event", "preempted", involvedObject=subject, reason="Preempted", message="by a pod"))
-    assert deployment.eviction_of(pod) == "Preempted: by a pod"
+    assert watcher.eviction_of(pod) == "Preempted: by a pod"
 
 
 def a_machine_is_judged_by_its_node_if_that_is_readable(admin, operator, workload):
     silent = {"type": "Ready", "status": "Unknown", "message": "Kubelet stopped posting node status."}
     admin.save(manifest("Node", "silent", status={"conditions": [silent]}))
     pod = manifest("Pod", "member", spec={"nodeName": "silent"}, status={})
-    assert Deployment(admin, workload, print).machine_problem(pod) == silent["message"]
-    assert not Deployment(operator, workload, print).machine_problem(pod)
+    assert PodWatcher(admin, workload, print).machine_problem(pod) == silent["message"]
+    assert not PodWatcher(operator, workload, print).machine_problem(pod)
     run("kubectl", "delete", "node", "silent")

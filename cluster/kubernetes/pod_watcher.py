@@ -18,7 +18,7 @@ _Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
+class PodWatcher:
     kubectl: Kubectl
     workload: Workload
     report: Callable[[str], None]
