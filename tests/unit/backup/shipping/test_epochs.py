@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import struct
 from contextlib import nullcontext
@@ -29,10 +30,14 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Put, RevokeToken
 from raftkv.model import Cutoff, StoreIdentity
 from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.system.clock import deadline_in
+from raftkv.system.futures import callback_for
 from tests.contract.tokens import make_token
 from tests.sim.program.store import Store
+from tests.support.waiting import HANG_S, until
 from tests.unit.cluster.commands.running import run
 from tests.unit.leader import run_now
+from tests.unit.node.starting import UNREACHABLE, started
 from tests.unit.snapshot_samples import CLUSTER, publish
 
 EPOCHS_MAX = "raftkv.kv.machine.EPOCHS_MAX"
@@ -533,3 +538,26 @@ def test_a_download_lists_all_epochs_or_none(tmp_path: Path, has_epochs: bool) -
     manifest = downloaded.manifest(downloaded.catalogue().snapshots[-1].snapshot)
     assert manifest.index == node.machine.applied_index
     assert (manifest.epochs or ()) == (node.machine.epochs if has_epochs else ())
+
+
+async def test_a_running_leader_begins_one_epoch_when_its_store_fails(tmp_path: Path) -> None:
+    """`Node` above stands in for a leader, whereas this one is real."""
+    bucket, settings = Store("file:///store"), {"archive_interval_s": 0.01}
+
+    async def write() -> None:
+        done = asyncio.get_running_loop().create_future()
+        node.propose_soon([Put(b"k", b"v")], callback_for(done), deadline=deadline_in(HANG_S))
+        await done
+
+    async with started(tmp_path, UNREACHABLE[:1], settings=settings, remote=BackupStore(bucket)) as node:
+        await node.wait_ready()
+        await write()
+        await until(lambda: node.status().log_archive.index >= node.machine.applied_index)
+        assert len(node.machine.epochs) == 1
+
+        bucket.reachable = False
+        await write()
+        await until(lambda: node.status().log_archive.failures_in_row > 1)
+        await write()  # It is applied after any entry that the first failure has caused.
+
+        assert len(node.machine.epochs) == 2
