@@ -70,9 +70,9 @@ class Maintenance:
         self._mirror_job = Job("mirror", run, member)
         self._move_job = Job("move", run, member)
         self.migration = Migration(name, values, member, self._move_job)
-        self._mirror: Mirroring | None = None
+        self.mirroring: Mirroring | None = None
         if settings.mirror is not None:
-            self._mirror = Mirroring(
+            self.mirroring = Mirroring(
                 settings.mirror, settings.scrub_interval_s, values, member, self._mirror_job
             )
         self.scrub = Scrub(
@@ -81,15 +81,15 @@ class Maintenance:
             member,
             self._scrub_job,
             migration=self.migration,
-            mirroring=self._mirror,
+            mirroring=self.mirroring,
         )
 
     def start(self, supervisor: Supervisor) -> None:
         period_s = min(PERIOD_S, self._settings.scrub_interval_s or PERIOD_S)
         supervisor.repeat("scrub", partial(self._step, self._scrub_job, self.scrub.round, period_s))
         supervisor.repeat("switch_store", partial(self._step, self._move_job, self.migration.round, POLL_S))
-        if self._mirror is not None:
-            supervisor.repeat("mirror", partial(self._step, self._mirror_job, self._mirror.round, PERIOD_S))
+        if self.mirroring is not None:
+            supervisor.repeat("mirror", partial(self._step, self._mirror_job, self.mirroring.round, PERIOD_S))
 
     def stop(self) -> None:
         """Makes the threads end their rounds. The supervisor ends the tasks."""
@@ -110,8 +110,8 @@ class Maintenance:
 
     def _copies(self, listed: StoreList) -> tuple[StoreIdentity, ...]:
         """A leader without `--mirror` leaves the mirror listed for as long as any member names one."""
-        if self._mirror is not None:
-            return self._mirror.wanted_copies(listed)
+        if self.mirroring is not None:
+            return self.mirroring.wanted_copies(listed)
         return listed.copies if self._values.mirror.named_only_by_others(self._member.machine.objects) else ()
 
     async def _step(self, job: Job, one_round: Callable[[], Awaitable[bool]], period_s: float) -> float:
@@ -121,7 +121,7 @@ class Maintenance:
         job.begin(self._member.leading_term() if may_run else None)
         if job.term is not None and (membership := self._member.committed_membership()) is not None:
             self._values.retention.update(self._name, membership, self._member.machine.objects)
-        if self._mirror is None and self._member.leading_term() is None:
+        if self.mirroring is None and self._member.leading_term() is None:
             self._values.mirror.on_not_leading()  # With a mirror, its round does this.
         pause_s = period_s if job.term is not None and self._values.is_confirmed else POLL_S
         try:
@@ -136,8 +136,8 @@ class Maintenance:
         return 0 if has_more else pause_s
 
     def mirror_status(self) -> MirrorStatus | None:
-        if self._mirror is not None:
-            return self._mirror.status()
+        if self.mirroring is not None:
+            return self.mirroring.status()
         mirrors = self._values.mirror.named_only_by_others(self._member.machine.objects)
         mirrors.pop(self._name, None)  # This node announced that mirror before it was restarted without one.
         if not mirrors:
@@ -161,8 +161,8 @@ class Maintenance:
         move = self.migration.status()
         if self._member.leading_term() is not None:
             archive = replace(archive, retention_mismatch=self._values.retention.mismatch())
-            if self._mirror is not None and not archive.damage:
-                archive = replace(archive, damage=self._mirror.pinned_snapshot_alarm)
+            if self.mirroring is not None and not archive.damage:
+                archive = replace(archive, damage=self.mirroring.pinned_snapshot_alarm)
         stores = self._values.stores
         if archive.state != "failing" or move is None or stores.of(self._values.recorded) is stores.own:
             return archive

@@ -284,7 +284,7 @@ async def test_a_deposed_leader_deletes_no_further_object(start, monkeypatch) ->
     leader = start(mirror=MIRROR)
     first, second = leader.upload(b"a"), leader.upload(b"b")
     await leader.run("mirror")
-    mirror = leader.maintenance._mirror._known.replica
+    mirror = leader.maintenance.mirroring._known.replica
     remove_parts = mirror.objects.remove_parts
 
     def remove_and_step_down(parts) -> None:

@@ -6,9 +6,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext
 from dataclasses import replace as replace_field
-from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -60,11 +59,8 @@ def spy(monkeypatch: pytest.MonkeyPatch):
 async def test_nothing_runs_before_the_cluster_has_a_store(leader, spy, has_membership: bool) -> None:
     maintenance, loads = leader.maintenance, spy(WrappedBucket, "load")
     leader.membership = replace(leader.membership, store=None) if has_membership else None
-    for job in (maintenance._scrub_job, maintenance._mirror_job, maintenance._move_job):
-        job.begin(1)
 
-    for job in (maintenance.scrub, maintenance._mirror, maintenance.migration):
-        assert await job.round() is False
+    assert [await job() for job in leader.jobs.values()] == [POLL_S] * 3
 
     assert (maintenance.migration.status(), maintenance.migration.other_agreed_store()) == (None, "")
     assert (maintenance.wanted_stores() is not None, loads.called) == (has_membership, False)
@@ -82,9 +78,9 @@ def test_the_voters_agree_on_no_other_store_before_the_cluster_has_one(tmp_path:
 
 def test_a_node_wants_no_store_before_its_backups_have_found_one(leader: Leader) -> None:
     leader.membership = replace(leader.membership, store=None)
-    leader._backup = Mock(identity=None)
+    leader.backup = Mock(identity=None)
     assert leader.maintenance.wanted_stores() is None
-    leader._backup = None
+    leader.backup = None
     assert leader.maintenance.wanted_stores() is None
 
 
@@ -125,9 +121,10 @@ async def test_a_leader_trusts_what_it_knows_only_within_its_term(leader: Leader
 async def test_a_slow_comparison_delays_a_move_instead_of_dropping_the_backups(leader, monkeypatch) -> None:
     monkeypatch.setattr("raftkv.backup.repair.migration.COMPARE_POLLS", 0)
     leader.restart(NEW)
-    leader.values.backup._log_shipper._role.is_confirmed = False
 
-    await leader.run("switch_store")
+    with patch.object(Backup, "is_confirmed", False):
+        await leader.jobs["switch_store"]()
+    leader.back_up()
     assert leader.membership.store.url == OLD
 
     await leader.run("switch_store")
@@ -166,7 +163,7 @@ async def test_damage_is_tried_again_at_once_when_the_mirror_is_back(leader: Lea
 )
 async def test_a_mirror_that_fails_is_no_source(leader, spy, monkeypatch, error: Exception, doubts) -> None:
     await leader.run("mirror")
-    mirror, invalidate_listing = leader.maintenance._mirror, spy(Replica, "invalidate_listing")
+    mirror, invalidate_listing = leader.maintenance.mirroring, spy(Replica, "invalidate_listing")
     assert mirror.is_copy_of(leader.membership.store)
     assert not mirror.is_copy_of(StoreIdentity(NEW, "other"))
     leader.term = 2
@@ -195,7 +192,7 @@ async def test_a_mirror_that_comes_back_as_an_older_copy_catches_up_in_one_round
     await leader.run("mirror")
 
     assert leader.numbers_in(MIRROR) == [number]
-    assert leader.maintenance._mirror.is_copy_of(leader.membership.store)
+    assert leader.maintenance.mirroring.is_copy_of(leader.membership.store)
 
 
 async def test_the_mirror_is_pruned_after_a_change_or_a_long_pause(leader, spy, monkeypatch) -> None:
@@ -291,14 +288,17 @@ async def test_a_move_finishes_only_on_a_table_that_it_can_trust(leader, monkeyp
 
 
 async def test_only_an_early_upload_that_has_not_expired_is_awaited(leader: Leader) -> None:
-    has_early_uploads, store = leader.maintenance.migration._has_early_uploads, leader.membership.store
     leader.apply(ReserveObject(5, 60_000))
-    assert await has_early_uploads(store)
+    leader.restart(NEW)
+    for _ in range(2):
+        await leader.run("switch_store")
+    assert leader.maintenance.migration.is_finishing
     leader.apply(ReserveObject(5, 600_000))
 
     leader.now_s += 100
+    await leader.run("switch_store")
 
-    assert not await has_early_uploads(store)
+    assert leader.maintenance.migration.has_finished(leader.membership.store)
 
 
 async def test_a_follower_takes_no_step_of_a_move(leader: Leader) -> None:
@@ -328,10 +328,14 @@ def test_the_votes(own: str, nominees: dict[str, str], agrees: bool, other: str)
 
 
 async def test_a_move_does_not_wait_for_a_history_that_is_known_to_differ(leader, monkeypatch) -> None:
+    leader.restart(NEW)
     monkeypatch.setattr(migration, "asyncio", sleeps := AsyncMock())
-    backup = Mock(is_confirmed=False, divergence="it differs")
+    monkeypatch.setattr(Backup, "is_confirmed", False)
+    monkeypatch.setattr(Backup, "divergence", StoreUnavailable("it differs", reason="other_history"))
 
-    assert not await leader.maintenance.migration._takes_backups(backup, leader.membership.cluster)
+    await leader.jobs["switch_store"]()
+
+    assert (leader.backup.successor.primary.url, leader.store(NEW).has_backups(CLUSTER)) == (NEW, False)
     assert not sleeps.sleep.called
 
 
@@ -423,6 +427,13 @@ async def test_a_node_without_a_mirror_writes_no_part_to_one(leader: Leader) -> 
         await leader.values.mirror.write_part(1, 0, bytearray(5))
 
 
+async def backup_sources_of_scrub(leader: Leader) -> list[str]:
+    with patch.object(Replica, "run", autospec=True, side_effect=Replica.run) as passes:
+        await leader.jobs["scrub"]()
+    _, settings = passes.call_args.args
+    return [each.url for each in settings.backup_sources()]
+
+
 def other_leader(directory: Path) -> Leader:
     """Returns the same cluster with other entries, as after its disks were rolled back."""
     other = Leader(directory / "other", mirror=MIRROR)
@@ -453,25 +464,26 @@ async def test_backups_are_repaired_only_from_a_listed_mirror_with_this_history(
 ) -> None:
     writer = other_leader(tmp_path) if case == "another history" else leader
     await writer.run("mirror")
-    mirror = writer.store(MIRROR)
-    membership = replace(leader.membership, copies=() if case == "unlisted" else writer.membership.copies)
+    leader.buckets[MIRROR] = writer.buckets[MIRROR]
+    leader.restart(OLD, MIRROR)
+    leader.membership = replace(
+        leader.membership, copies=() if case == "unlisted" else writer.membership.copies
+    )
 
-    sources = leader.maintenance.scrub._with_this_history(leader.store(OLD), mirror, membership, False)
-
-    assert sources == ([mirror] if case == "listed" else [])
+    assert await backup_sources_of_scrub(leader) == ([MIRROR] if case == "listed" else [])
 
 
 async def test_a_mirror_that_has_become_the_store_gets_no_round(leader: Leader, spy) -> None:
     leader.restart(NEW, OLD)
-    rounds = spy(mirroring.Mirroring, "_round")
+    rounds = spy(BackupStore, "ensure_identity")
 
-    await leader.run("mirror")
+    await leader.jobs["mirror"]()
 
     assert not rounds.called
 
 
 async def test_a_mirror_is_a_copy_only_of_its_store_and_only_for_its_leader(leader: Leader) -> None:
-    mirror, store = leader.maintenance._mirror, leader.membership.store
+    mirror, store = leader.maintenance.mirroring, leader.membership.store
     await leader.run("mirror")
     assert [mirror.is_copy_of(each) for each in (store, StoreIdentity(NEW, "1"))] == [True, False]
 
@@ -489,55 +501,68 @@ def test_the_scrub_reports_while_the_mode_is_on_or_objects_are_left(leader: Lead
     ("error", "reported"), [("", "requests for a get no response"), ("it is down", "it is down")]
 )
 async def test_an_object_that_blocks_is_reported_unless_the_round_has_failed(leader, error, reported) -> None:
-    await leader.run("scrub")
-    leader.values.stores.own.guarded.overdue, leader.maintenance._scrub_job.error = "a", error
+    failure = AsyncMock(side_effect=StoreUnavailable(error, reason="io"))
+    with patch.object(Replica, "run", failure) if error else nullcontext():
+        await leader.run("scrub")
+    leader.values.stores.own.guarded.overdue = "a"
 
     assert leader.maintenance.scrub.status().error.startswith(reported)
 
 
-def test_a_move_is_finishing_only_while_it_needs_a_store_and_works(leader: Leader) -> None:
-    move = leader.maintenance.migration
-    assert not move.is_finishing
-    move._needed = (leader.membership.store,)
-    assert move.is_finishing
-    move._job.error = "the old store is down"
-    assert not move.is_finishing
-
-
-def test_an_alias_is_no_move_unless_recording_it_fails(leader: Leader, monkeypatch) -> None:
+async def test_a_move_is_finishing_only_while_it_needs_a_store_and_works(leader: Leader) -> None:
     leader.restart(NEW)
     move = leader.maintenance.migration
-    move._is_alias = True
-    move._job.begin(1)
+    assert not move.is_finishing
+    await leader.run("switch_store")
+    assert move.is_finishing
+
+    leader.buckets[NEW].reachable = False
+    await leader.jobs["switch_store"]()
+
+    assert not move.is_finishing
+
+
+async def test_an_alias_is_no_move_unless_recording_it_fails(leader: Leader, monkeypatch) -> None:
+    leader.buckets[NEW].objects.update(leader.buckets[OLD].objects)
+    leader.term = None
+    leader.restart(NEW)
+    move, leader.buckets[OLD].reachable = leader.maintenance.migration, False
     monkeypatch.setattr(Votes, "other_agreed_url", lambda _: OLD)
+    await leader.jobs["switch_store"]()
     assert (move.status(), move.other_agreed_store()) == (None, "")
 
-    move._job.error = "it is full"
+    leader.term = 1
+    monkeypatch.setattr(
+        BackupStore, "identify", Mock(side_effect=StoreUnavailable("it is full", reason="full"))
+    )
+    await leader.jobs["switch_store"]()
+
     assert move.status().error == "it is full"
 
 
 async def test_a_copy_that_the_cluster_has_left_is_no_alias(leader: Leader) -> None:
     leader.buckets[NEW].objects.update(leader.buckets[OLD].objects)
     mark_superseded(leader.store(NEW), CLUSTER, OLD)
+    leader.term = None
     leader.restart(NEW)
     leader.buckets[OLD].reachable = False
 
-    await leader.maintenance.migration._locate(CLUSTER, leader.membership.store)
+    await leader.jobs["switch_store"]()
 
-    assert not leader.maintenance.migration._is_alias
+    assert leader.maintenance.migration.status().wanted == NEW
 
 
 @pytest.mark.parametrize("backup", ["none", "of another store", "switching"])
 async def test_a_switch_that_is_under_way_is_not_begun_again(leader: Leader, backup: str) -> None:
     leader.restart(NEW)
-    store = leader.store(NEW) if backup == "of another store" else leader._backup.store
-    leader._backup = (
+    store = leader.store(NEW) if backup == "of another store" else leader.backup.store
+    leader.backup = (
         None if backup == "none" else Mock(store=store, successor=Mock() if backup == "switching" else None)
     )
 
-    await leader.maintenance.migration._switch(leader.membership, leader.membership.store, None)
+    await leader.jobs["switch_store"]()
 
-    assert leader.buckets[NEW].objects == {}
+    assert (leader.buckets[NEW].objects, leader.maintenance.migration.status().error) == ({}, "")
 
 
 async def test_the_cluster_does_not_move_to_the_store_that_it_has(leader: Leader) -> None:
@@ -545,7 +570,7 @@ async def test_the_cluster_does_not_move_to_the_store_that_it_has(leader: Leader
 
     await leader.maintenance.migration._switch(leader.membership, leader.membership.store, None)
 
-    assert (leader._backup.successor, load_move(leader.store(OLD), CLUSTER).version) == (None, None)
+    assert (leader.backup.successor, load_move(leader.store(OLD), CLUSTER).version) == (None, None)
 
 
 @pytest.mark.parametrize("has_values", [False, True])
@@ -555,11 +580,15 @@ async def test_backups_move_with_values_or_to_a_store_that_has_some(
 ) -> None:
     await leader.run("mirror")
     leader.restart(url)
-    leader.machine = Mock(objects=Mock(is_configured=has_values))
+    if not has_values:
+        leader.machine = Mock(
+            wraps=leader.machine, objects=Machine().objects, applied_index=leader.machine.applied_index
+        )
 
-    takes = await leader.maintenance.migration._takes_backups(Mock(is_confirmed=True), CLUSTER)
+    await leader.jobs["switch_store"]()
 
-    assert takes == (has_values or url == MIRROR)
+    assert leader.backup.successor.primary.url == url
+    assert load_move(leader.store(url), CLUSTER).document.took_backups == (has_values or url == MIRROR)
 
 
 @pytest.mark.parametrize("own", [OLD, NEW])
@@ -594,12 +623,13 @@ def test_what_a_move_knows_holds_for_one_store(leader: Leader) -> None:
 
 
 async def test_a_store_is_not_recorded_as_its_own_predecessor(leader: Leader) -> None:
-    move, store = leader.maintenance.migration, leader.membership.store
-    move._job.begin(1)
-    move._needed = (store,)  # The switch is proposed, and not committed yet.
+    leader.restart(NEW)
+    await leader.jobs["switch_store"]()  # The switch is proposed, and not committed yet.
 
-    await move._finish(leader.membership, store)
+    with patch.object(Votes, "agree_on_own_store", return_value=False):
+        await leader.jobs["switch_store"]()
 
+    assert leader.maintenance.migration.has_finished(leader.membership.store)
     assert load_move(leader.store(OLD), CLUSTER).version is None
 
 
@@ -637,7 +667,7 @@ async def test_without_a_mirror_any_round_ends_a_followers_count_of_unmirrored_b
 
 
 async def test_a_leader_that_has_not_compared_its_history_tries_again_soon(leader: Leader) -> None:
-    leader._backup = Mock(is_confirmed=False, divergence=None)
+    leader.backup = Mock(is_confirmed=False, divergence=None)
 
     assert await leader.jobs["scrub"]() == POLL_S
 
@@ -690,37 +720,47 @@ async def test_a_lost_record_of_a_move_is_written_again_and_everything_is_checke
     assert (move.status().needed, move._replica is not None) == ((NEW,), is_recorded)
 
 
-async def test_without_values_a_move_needs_no_source(leader: Leader) -> None:
+@pytest.mark.parametrize("has_values", [False, True])
+async def test_only_a_move_with_values_needs_a_source(leader: Leader, has_values: bool) -> None:
+    if has_values:
+        leader.upload(b"a")
     leader.restart(NEW)
-    check = partial(leader.maintenance.migration._check_target, leader.membership, can_copy=False)
-    await check()
+    leader.buckets[OLD].reachable = False
 
-    leader.upload(b"a")
-    with pytest.raises(StoreUnavailable, match="does not have this cluster's values"):
-        await check()
+    await leader.jobs["switch_store"]()
+
+    is_refused = "does not have this cluster's values" in leader.maintenance.migration.status().error
+    assert (is_refused, leader.backup.successor is None) == (has_values, has_values)
 
 
-async def test_a_new_leader_waits_for_its_comparison_before_it_leaves_backups_behind(leader: Leader) -> None:
-    backup = Mock(is_confirmed=False, divergence=None)
-    asyncio.get_running_loop().call_soon(setattr, backup, "is_confirmed", True)
+async def test_a_new_leader_waits_for_its_comparison_before_it_leaves_backups_behind(
+    leader, monkeypatch
+) -> None:
+    leader.restart(NEW)
+    monkeypatch.setattr(Backup, "is_confirmed", False)
+    confirm = AsyncMock(side_effect=lambda _: monkeypatch.setattr(Backup, "is_confirmed", True))
+    monkeypatch.setattr(migration, "asyncio", Mock(sleep=confirm))
 
-    assert await leader.maintenance.migration._takes_backups(backup, CLUSTER)
+    await leader.jobs["switch_store"]()
+
+    assert (confirm.called, leader.store(NEW).has_backups(CLUSTER)) == (True, True)
 
 
 async def test_backups_of_a_store_that_is_out_of_reach_are_not_waited_for(leader, spy, monkeypatch) -> None:
     leader.restart(NEW)
     leader.buckets[OLD].reachable = False
-    leader._backup._snapshot_shipper.worker.is_busy, asked = True, spy(migration.Migration, "_takes_backups")
+    monkeypatch.setattr(Backup, "is_idle", False)
+    asked = spy(Backup, "compare_soon")
 
     await leader.jobs["switch_store"]()
 
-    assert (leader._backup.successor.primary.url, asked.called) == (NEW, False)
+    assert (leader.backup.successor.primary.url, asked.called) == (NEW, False)
 
 
 def test_a_failing_store_keeps_its_error_if_the_move_has_none(leader: Leader) -> None:
     leader.restart(NEW)
     leader.maintenance.migration.attempted_term = 1
-    failing = replace_field(leader._backup.status(), state="failing", error="it is down")
+    failing = replace_field(leader.backup.status(), state="failing", error="it is down")
 
     assert leader.maintenance.explained(failing).error == "it is down"
 
@@ -735,26 +775,29 @@ async def test_a_former_store_that_has_caught_up_as_the_mirror_is_no_longer_supe
     assert successor_of(leader.store(MIRROR), CLUSTER) is None
 
 
-async def test_a_new_term_must_catch_up_before_the_mirror_counts_as_a_copy(leader: Leader) -> None:
-    mirror = leader.maintenance._mirror
+async def test_a_new_term_must_catch_up_before_the_mirror_counts_as_a_copy(leader, monkeypatch) -> None:
+    mirror, store, during_pass = leader.maintenance.mirroring, leader.membership.store, []
     await leader.run("mirror")
-    leader.term = 2
-    mirror._job.begin(2)
+    leader.term, run = 2, Replica.run
+    leader.back_up()
+    monkeypatch.setattr(
+        Replica, "run", lambda *given: during_pass.append(mirror.is_copy_of(store)) or run(*given)
+    )
 
-    await mirror._identify(CLUSTER, leader.membership.stores, leader.store(OLD))
+    await leader.jobs["mirror"]()
 
-    assert not mirror.is_copy_of(leader.membership.store)
+    assert (during_pass, mirror.is_copy_of(store)) == ([False], True)
 
 
 async def test_what_a_pass_on_the_mirror_finds_is_passed_on(leader: Leader, monkeypatch) -> None:
-    outcome = PassOutcome(Mock(losses=("a snapshot",)), repaired=[1], unavailable=[2])
+    outcome = PassOutcome(Mock(losses=("a snapshot",), lost_snapshots=()), repaired=[1], unavailable=[2])
     monkeypatch.setattr(Replica, "run", AsyncMock(return_value=outcome))
 
     await leader.run("mirror")
 
     maintenance = leader.maintenance
     assert (maintenance.scrub.status().repaired, leader.values.suspects) == (1, {2})
-    assert maintenance._mirror._known.losses == ("a snapshot",)
+    assert maintenance.mirror_status().lost == ("a snapshot",)
 
 
 @pytest.mark.parametrize("has_read_due", [False, True])
@@ -772,7 +815,7 @@ async def test_what_the_scrub_finds_reaches_the_backups(
 
 
 async def test_no_suspect_is_reported_to_a_store_with_another_history(leader: Leader) -> None:
-    leader.term, leader._backup = None, Mock(divergence=StoreUnavailable("diverged", reason="other_history"))
+    leader.term, leader.backup = None, Mock(divergence=StoreUnavailable("diverged", reason="other_history"))
     leader.values.suspects.add(1)
 
     await leader.jobs["scrub"]()
@@ -782,9 +825,5 @@ async def test_no_suspect_is_reported_to_a_store_with_another_history(leader: Le
 
 async def test_a_mirror_that_works_is_a_source_before_the_cluster_lists_it(leader: Leader) -> None:
     await leader.jobs["mirror"]()
-    mirror = leader.store(MIRROR)
 
-    assert leader.membership.copies == ()
-    assert leader.maintenance.scrub._with_this_history(
-        leader.store(OLD), mirror, leader.membership, True
-    ) == [mirror]
+    assert (leader.membership.copies, await backup_sources_of_scrub(leader)) == ((), [MIRROR])
