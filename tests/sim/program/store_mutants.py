@@ -54,8 +54,12 @@ MUTANTS: tuple[Mutant, ...] = (
         "old-disks-reuse-numbers",
         "nodes that were started from older disks write objects under numbers that are taken",
         (
-            Edit(reservations.Reservation, "cover", "self._service.leadership.level", "5"),
-            Edit(offload.Offloader, "_pack", "ttl_ms, self._store.level", "ttl_ms, 5"),
+            *(
+                Edit(
+                    module, "reserving", "return ReserveUniqueObject(", "return ReserveObject(size, ttl_ms) #"
+                )
+                for module in (reservations, offload)
+            ),
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
             Edit(store.ValueStore, "wait_until_writable", "not backup.was_confirmed", "False"),
         ),

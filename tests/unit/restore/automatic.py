@@ -2,6 +2,7 @@
 
 from contextlib import closing
 
+from raftkv.levels import LEVEL_MIN
 from raftkv.model import Member, Membership
 from raftkv.node.auto_restore import Request, Staged
 from raftkv.node.data_directory import STAGING_DIRECTORY, DataDirectory
@@ -18,7 +19,7 @@ def opened(path):
     return closing(DataDirectory.open(path, "n1", NOT_ENCRYPTED, None))
 
 
-def start(backups, disk=None, *, store="store", mirror="", keys=NOT_ENCRYPTED, level=1):
+def start(backups, disk=None, *, store="store", mirror="", keys=NOT_ENCRYPTED):
     """Does what a sole member does, by default on a new disk. Returns None if it has formed already."""
     root = backups.directory
     with opened(root / (disk or f"disk-{next(backups.numbers)}")) as data:
@@ -27,7 +28,7 @@ def start(backups, disk=None, *, store="store", mirror="", keys=NOT_ENCRYPTED, l
         urls = ((root / store).as_uri(), mirror and (root / mirror).as_uri())
         settings = AutoRestoreSettings(*urls, {}, requires_tokens=False, module=run.__module__)
         identity = data.stored.identity
-        wanted = Membership("", MEMBERS, (("n1", identity.instance),), level=level)
+        wanted = Membership("", MEMBERS, (("n1", identity.instance),), level=LEVEL_MIN)
         request = Request(settings, keys, identity, MEMBERS, str(data.path / STAGING_DIRECTORY), wanted)
         outcome = run(request, lambda _: None)
         if isinstance(outcome, Staged):

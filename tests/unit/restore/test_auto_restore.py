@@ -83,14 +83,10 @@ def test_each_loss_restores_the_previous_result_even_if_that_has_never_run(backu
         choose_cluster(backups.store, "")
 
 
-@pytest.mark.parametrize("level", [LEVEL_MIN])
-def test_a_restore_is_recorded_if_all_members_support_that_whatever_the_backups_level(backups, level):
-    """Members of an older release must arrive at the same membership."""
+def test_a_restore_is_recorded_whatever_the_backups_level(backups):
     backups.add(A, log=WRITES, tail=2)
-    outcome = start(backups, level=level)
-    record = outcome.founding.restored
-    assert outcome.founding.level == level
-    assert (record and record.revision) == (outcome.revision if level == LEVEL_MIN else None)
+    outcome = start(backups)
+    assert (outcome.founding.level, outcome.founding.restored.revision) == (LEVEL_MIN, outcome.revision)
 
 
 def test_other_members_are_named(backups):
@@ -291,7 +287,9 @@ def test_the_reads_of_an_inspection_grow_linearly_with_the_clusters(tmp_path, ar
         ):
             inspection = inspect_store(backups.store.url, open_store)
         assert (
-            inspection.current.cluster == names[0] if are_related else set(inspection.competing) == {*names}
+            inspection.found.cluster == names[0]
+            if are_related
+            else set(inspection.found.clusters) == {*names}
         )
         return read.call_count + load.call_count
 

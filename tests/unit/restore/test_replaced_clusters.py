@@ -15,7 +15,6 @@ from raftkv.backup.layout.stored_log import Addition, StoredLog
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Put
-from raftkv.levels import LEVEL_MIN
 from raftkv.node.related_clusters import RETRY_S, RelatedClusters
 from tests.unit.backup_samples import TIME_MS
 from tests.unit.cluster.commands.running import run
@@ -201,7 +200,7 @@ def test_the_store_is_read_often_only_while_a_removal_is_advised(backups):
 @pytest.mark.parametrize("has_backups", [True, False])
 def test_a_restored_cluster_reports_a_source_that_has_run_since(backups, has_backups):
     backups.add(A)
-    own = start(backups, level=LEVEL_MIN).founding
+    own = start(backups).founding
     if not has_backups:
         remove(backups, own.cluster)
 

@@ -102,7 +102,7 @@ def test_the_new_cluster_gets_its_own_copy_of_the_values(backup: Backup, shared_
     _, cluster = backup.restore(shared_id=shared_id)
 
     assert backup.copies(cluster).read_values([reference]) == [b"value"]
-    assert backup.has_said(f"copying 5 bytes to {backup.new_store.url}")
+    assert backup.has_said(f"copying 5 B to {backup.new_store.url}")
     assert backup.has_said("values: copied and verified")
 
 

@@ -54,7 +54,7 @@ def test_the_operator_learns_of_a_missing_hash_and_of_authentication(tmp_path, h
     read_snapshot(tmp_path / "db", Target(), lines.append)
 
     assert any("has no hash at its end" in line for line in lines) != has_hash
-    assert ("authentication is enabled, with 1 users" in lines) == has_auth
+    assert ("authentication is enabled, with 1 user" in lines) == has_auth
 
 
 class Node:

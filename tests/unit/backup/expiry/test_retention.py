@@ -53,22 +53,19 @@ def test_the_log_of_format_1_never_expires() -> None:
 
 
 @pytest.mark.parametrize(
-    ("level", "announced", "learners", "agreed"),
+    ("announced", "learners", "agreed"),
     [
-        (ReportRetention.since, {"n2": (20, 0)}, (), Window(20)),
-        (ReportRetention.since, {"n2": (0, 3)}, ("n2",), Window(10, 3)),
-        (ReportRetention.since, {"n1": (99, 0), "n2": (5, 0)}, (), Window(10)),
-        (ReportRetention.since, {}, (), DEFAULT_RETENTION),
-        (ReportRetention.since, {}, ("n2",), Window(10)),
-        (ReportRetention.since - 1, {}, (), Window(10)),
+        ({"n2": (20, 0)}, (), Window(20)),
+        ({"n2": (0, 3)}, ("n2",), Window(10, 3)),
+        ({"n1": (99, 0), "n2": (5, 0)}, (), Window(10)),
+        ({}, (), DEFAULT_RETENTION),
+        ({}, ("n2",), Window(10)),
     ],
 )
-def test_the_longest_retention_of_any_member_applies(level: int, announced, learners, agreed) -> None:
+def test_the_longest_retention_of_any_member_applies(announced, learners, agreed) -> None:
     retention = AgreedRetention(Window(10))
 
-    retention.update(
-        "n1", Mock(level=level, names=("n1", "n2"), learners=learners), Mock(retention=announced.get)
-    )
+    retention.update("n1", Mock(names=("n1", "n2"), learners=learners), Mock(retention=announced.get))
 
     assert retention.agreed == agreed
 
@@ -78,7 +75,7 @@ def test_a_mismatch_is_reported_once_the_members_have_had_time_to_speak(
     monkeypatch, other_s, waited_s
 ) -> None:
     monkeypatch.setattr(agreed_retention, "time", Mock(monotonic=Mock(side_effect=[100, 100 + waited_s])))
-    retention, membership = AgreedRetention(Window(10)), Mock(level=ReportRetention.since, names=("n1", "n2"))
+    retention, membership = AgreedRetention(Window(10)), Mock(names=("n1", "n2"))
 
     retention.update("n1", membership, Mock(retention=lambda _: (other_s, 0)))
 

@@ -17,10 +17,10 @@ from tests.unit.leader import run_now
 from tests.unit.snapshot_samples import CLUSTER
 
 
-def replica_of(store: BackupStore, level: int = LEVEL_MIN) -> Replica:
+def replica_of(store: BackupStore) -> Replica:
     member = SimpleNamespace(
         machine=Machine(),
-        committed_membership=lambda: Membership(CLUSTER, (), (), level=level),
+        committed_membership=lambda: Membership(CLUSTER, (), (), level=LEVEL_MIN),
         leading_term=lambda: 1,
         first_index=lambda: 0,
     )

@@ -427,12 +427,8 @@ async def test_without_a_source_a_move_switches_on_a_listing_but_finishes_only_a
     assert leader.objects(MIRROR).read(number, 0, 5) == b"value"
 
 
-@pytest.mark.parametrize("level", [6, 7])
-async def test_the_membership_lists_each_store_with_its_role_from_level_7_on(
-    tmp_path: Path, level: int
-) -> None:
-    leader = Leader(tmp_path, mirror=MIRROR)
-    leader.membership, lists = replace(leader.membership, level=level), []
+async def test_the_membership_lists_each_store_with_its_role(tmp_path: Path) -> None:
+    leader, lists = Leader(tmp_path, mirror=MIRROR), []
     await leader.run("mirror")
     old, mirror = (leader.store(url).identify(CLUSTER, None) for url in (OLD, MIRROR))
     leader.restart(MIRROR, OLD)
@@ -440,13 +436,12 @@ async def test_the_membership_lists_each_store_with_its_role_from_level_7_on(
         await leader.run(job)
         lists.append(leader.membership.stores)
 
-    expected = [
+    assert lists == [
         StoreList(old, (mirror,)),
         StoreList(mirror, leaving=(old,)),
         StoreList(mirror),
         StoreList(mirror, (old,)),
     ]
-    assert lists == (expected if level == 7 else [StoreList(each.primary) for each in expected])
 
 
 @pytest.mark.parametrize("found", ["nothing", "a stranger's store", "the mirror"])

@@ -90,7 +90,6 @@ async def test_an_alarm_names_the_loss_until_a_later_snapshot_is_in_the_store(tm
 @pytest.mark.parametrize("how", ["removed", "altered"])
 def test_no_new_snapshot_shares_a_lost_chunk(tmp_path: Path, how: str) -> None:
     leader = Leader(tmp_path)
-    leader.store(OLD).prepare_sharing(leader.membership.level)
     snapshots = PublishedSnapshots(leader.store(OLD), CLUSTER)
 
     def back_up() -> str:

@@ -932,7 +932,6 @@ async def test_a_full_store_frees_every_deleted_snapshot_and_records_that_later(
         raise StoreUnavailable("it is full", reason="full")
 
     leader = start(**NEVER)
-    leader.store(OLD).prepare_sharing(leader.membership.level)
     number = leader.upload(b"a")
     for _ in range(4):
         leader.apply(Delete(b"absent"))  # They share their chunks.

@@ -415,16 +415,16 @@ def test_the_middle_of_the_history_is_found_across_its_segments() -> None:
     assert offload._middle_revision(Mock(after=lambda _: segments)) == 4
 
 
-@pytest.mark.parametrize("level", [AbandonUpload.since - 1, AbandonUpload.since])
-async def test_a_full_store_is_cleaned_up_at_once_only_if_every_member_knows_the_command(level: int) -> None:
-    submit = AsyncMock(side_effect=[StoreUnavailable("the store is full", reason="full"), None])
-    store, propose = Mock(level=level, background=Mock(submit=submit)), Mock()
+@pytest.mark.parametrize("reason", ["io", "full"])
+async def test_only_a_full_store_is_cleaned_up_at_once(reason: str) -> None:
+    submit = AsyncMock(side_effect=[StoreUnavailable("the write failed", reason=reason), None])
+    store, propose = Mock(background=Mock(submit=submit)), Mock()
 
     with pytest.raises(StoreUnavailable):
         await offload.write_and_commit(store, propose, 1, 5, [], is_mirrored=False)
 
-    is_known = level == AbandonUpload.since
-    assert (type(propose.call_args.args[0]) is AbandonUpload, submit.call_count) == (is_known, 1 + is_known)
+    is_full = reason == "full"
+    assert (type(propose.call_args.args[0]) is AbandonUpload, submit.call_count) == (is_full, 1 + is_full)
 
 
 async def test_a_rest_ends_in_time_without_any_write(node: Node) -> None:

@@ -19,7 +19,6 @@ from raftkv.backup.tiered.status import values_samples, values_status
 from raftkv.backup.tiered.transfer import READS_IN_FLIGHT, SecondCopy, _discard, read_range, write_object
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
 from raftkv.kv.machine import Machine
-from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Applied, Item, Reference, StoreIdentity
 from raftkv.system.clock import deadline_in
 from tests.unit.backup.tiered.offloading import SIZE, Node
@@ -39,13 +38,12 @@ async def test_no_store_is_used_before_the_cluster_has_formed(leader: Leader) ->
         await leader.values.reads.submit(Mock())
 
 
-def test_objects_need_both_the_protocol_level_and_a_recorded_store(leader: Leader) -> None:
-    formed, is_ready = leader.membership, []
-    for change in ({"level": WITH_STORED_VALUES}, {"level": WITH_STORED_VALUES - 1}, {"store": None}):
-        leader.membership = replace(formed, **change)
-        is_ready.append(leader.values.ready)
+def test_objects_need_a_recorded_store(leader: Leader) -> None:
+    assert leader.values.ready
 
-    assert is_ready == [True, False, False]
+    leader.membership = replace(leader.membership, store=None)
+
+    assert not leader.values.ready
 
 
 def test_only_the_recorded_store_is_searched_while_the_cluster_has_no_other(leader: Leader) -> None:

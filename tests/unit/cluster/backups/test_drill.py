@@ -171,8 +171,8 @@ def test_files_that_differ_from_the_manifest_fail(scratch: Scratch, monkeypatch:
     [
         (lambda items: items[:1], "fewer keys"),
         (lambda items: [*items, replace(items[0], key="z")], "more keys"),
-        (lambda items: [replace(items[0], value=b"9"), *items[1:]], "differs under b'a'"),
-        (lambda items: [replace(items[0], version=9), *items[1:]], "differs under b'a'"),
+        (lambda items: [replace(items[0], value=b"9"), *items[1:]], "differs under 'a'"),
+        (lambda items: [replace(items[0], version=9), *items[1:]], "differs under 'a'"),
         (lambda items: items[:2], "equal"),  # A lease may end at any time.
     ],
 )

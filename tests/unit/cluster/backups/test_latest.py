@@ -322,7 +322,6 @@ def test_a_download_is_where_its_location_says(source, tmp_path: Path, monkeypat
 def test_a_stopped_download_leaves_no_hidden_copy(source: Source, tmp_path: Path, monkeypatch) -> None:
     copy, at_the_stop = tmp_path / "copy", []
     command = ("backup", "download", "latest", str(copy), "--from", source.store.url)
-    (copy / ".raftkv-download-old").mkdir(parents=True)
 
     def stop(*_: object) -> None:
         at_the_stop.extend(sorted(os.listdir(copy)))
@@ -433,7 +432,6 @@ def test_a_download_through_a_node_says_if_it_omits_writes(
         ("backup verify", "not a backup"),
         ("backup verify latest", "not a backup"),
         ("backup verify ID", "sound"),
-        ("backup verify latest", "sound"),
     ],
 )
 def test_a_snapshot_on_a_nodes_disk_is_no_backup(source: Source, command: str, verdict: str, strict) -> None:

@@ -188,12 +188,11 @@ def test_rolled_back_volumes_need_a_decision(volumes):
     assert make_plan(situation, Request(accept_loss=8), RecoveryProgress()).action != "restore"
 
 
-@pytest.mark.parametrize("verdict", [None, Verdict()])
-def test_a_lagging_follower_is_no_rollback_and_a_missing_verdict_is_reported(verdict):
-    volumes = [serving("A", revision) | {"verdict": verdict} for revision in (5, 8, 8)]
+def test_a_lagging_follower_is_no_rollback():
+    volumes = [serving("A", revision) | {"verdict": Verdict()} for revision in (5, 8, 8)]
     plan = make_plan(situation_of(volumes, A8), DEFAULT, RecoveryProgress())
     assert plan.is_empty
-    assert ("cluster health" in str(plan.notes)) == (verdict is None)
+    assert not plan.notes
 
 
 @pytest.mark.parametrize("predecessors", ["BA", "A"])
