@@ -25,14 +25,15 @@ JOB_FAILURES: Final = (Exception, asyncio.CancelledError)
 _log_pauses: WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[float, float]] = WeakKeyDictionary()
 
 T = TypeVar("T")
+ReportFailure = Callable[[JobAttempt, BaseException], None]
 
 
 class UnusableHandler(JobNotStarted, TypeError):
     """Calling the handler does not run it, so `work` would complete jobs that nobody has done."""
 
 
-def run_on_this_thread(attempt: JobAttempt, handle: Callable[[], object]) -> None:
-    """Runs the handler of `SyncQueue.work`. Its error is logged here too, because log handlers may block."""
+def run_on_this_thread(attempt: JobAttempt, handle: Callable[[], object], report: ReportFailure) -> None:
+    """Runs a blocking handler. Its error is reported here too, because log handlers may block."""
     try:
         attempt.start()
         check_has_run(handle())
@@ -40,7 +41,7 @@ def run_on_this_thread(attempt: JobAttempt, handle: Callable[[], object]) -> Non
         attempt.finish(error)
         if isinstance(error, JobNotStarted):
             raise
-        log_failure(attempt, error)
+        report(attempt, error)
     else:
         attempt.finish(None)
 

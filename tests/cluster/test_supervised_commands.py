@@ -750,9 +750,9 @@ process_tree._read_proc = counted(process_tree._read_proc, "scans")"""
 
 
 FAILS_AT_FIRST = """
-from raftkv.client import queue_worker
+from raftkv.client import queue_attempt
 from raftkv.client.responses import deadline_exceeded
-queue_worker.PAUSE_S = (0.01, 0.01)
+queue_attempt.PAUSE_S = (0.01, 0.01)
 async def failing(*arguments, step=queues.QueueRequests.{step}, errors=iter(range({times}))):
     if next(errors, None) is None:
         return await step(*arguments)
@@ -777,7 +777,7 @@ def test_a_result_outlasts_an_outage(holder: Holder, step, option, code, left) -
     assert [job.state for job in holder.client.queue("name").jobs()] == left
 
 
-NO_TIME_TO_RECORD = "import cluster.commands.coordination.queue as command; command.RECORD_TIMEOUTS = 0\n"
+NO_TIME_TO_RECORD = "import cluster.commands.coordination.worker as worker; worker.RECORD_TIMEOUTS = 0\n"
 
 
 @pytest.mark.parametrize(("option", "code", "left"), [("", 5, ["ready"]), ("--retry-forever", 0, [])])
@@ -790,7 +790,9 @@ def test_a_lasting_outage_ends_a_worker_without_retry_forever(holder: Holder, op
 
 @pytest.mark.parametrize(("option", "code"), [("", 128 + signal.SIGTERM), ("--drain 1s", 5)])
 def test_sigterm_ends_the_retries_of_a_completion(holder: Holder, option: str, code: int) -> None:
-    setup = FAILS_AT_FIRST.format(step="complete", times=10**9)
+    setup = "".join(
+        FAILS_AT_FIRST.format(step=step, times=10**9) for step in ("complete", "complete_and_claim")
+    )
     holder.start(f"queue work --retry-forever {option}", "true", setup=setup)
     wait_until(lambda: len(holder.read("failures")) > 3, "several retries")
     holder.process.terminate()
@@ -811,29 +813,44 @@ def test_a_completion_whose_response_is_lost_ends_no_worker(holder: Holder) -> N
     assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (0, [])
 
 
-COMPLETES_AFTER_A_SIGNAL = """
-import asyncio, os, signal, threading
-from raftkv.client import SyncClient, queue_worker
-queue_worker.CANCELLED_S = 0
-is_waiting_again, requests = threading.Event(), []
-def run(self, call, run=SyncClient.run):
-    if requests:
-        is_waiting_again.set()
-    return run(self, call)
-async def pending(*arguments, step=queues.QueueRequests.complete):
-    requests.append(arguments)
-    assert len(requests) == 1, "the first request was given up"
-    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
-    await asyncio.to_thread(is_waiting_again.wait)
-    await step(*arguments)
-SyncClient.run, queues.QueueRequests.complete = run, pending
+SIGNALED_WHILE_COMPLETING = """
+import asyncio, signal, threading
+from cluster.commands.coordination.worker import CommandWorker
+from raftkv.client import queue_attempt, queue_protocol
+queue_attempt.CANCELLED_S, queue_protocol.CANCELLED_S = 0, 100
+handled = threading.Semaphore(0)
+def on_signal(*arguments, on_signal=CommandWorker.on_signal):
+    on_signal(*arguments)
+    handled.release()
+async def pending(*arguments, step=queues.QueueRequests.complete_and_claim):
+    for number in {numbers}:
+        signal.pthread_kill(threading.main_thread().ident, number)
+        while not handled.acquire(blocking=False):
+            await asyncio.sleep(0.01)
+    return await step(*arguments)
+CommandWorker.on_signal, queues.QueueRequests.complete_and_claim = on_signal, pending
 """
 
 
-def test_a_signal_lets_a_pending_completion_finish(holder: Holder) -> None:
-    holder.start("queue work", "true", setup=COMPLETES_AFTER_A_SIGNAL)
-    assert holder.process.wait(HANG_S) == 128 + signal.SIGTERM
-    assert list(holder.client.queue("name").jobs()) == []
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 128 + signal.SIGTERM), (signal.SIGINT, 0)])
+def test_a_signal_lets_a_pending_completion_finish(holder: Holder, number: int, code: int) -> None:
+    holder.client.queue("name").put("")
+    holder.start("queue work", "true", setup=SIGNALED_WHILE_COMPLETING.format(numbers=[int(number)]))
+    assert holder.process.wait(HANG_S) == code
+    assert [(job.id, job.state, job.attempts) for job in holder.client.queue("name").jobs()] == [
+        (2, "ready", 0)
+    ]
+
+
+def test_a_second_signal_gives_up_a_pending_completion(holder: Holder) -> None:
+    setup = SIGNALED_WHILE_COMPLETING.format(numbers=[int(signal.SIGTERM), int(signal.SIGHUP)])
+    holder.start("queue work", "true", setup=setup)
+    assert holder.process.wait(HANG_S) == 128 + signal.SIGHUP
+
+
+def test_an_unexpected_error_ends_the_worker_instead_of_failing_every_job(holder: Holder, capfd) -> None:
+    holder.start("queue work", "true", setup="supervisor.CommandSupervisor.run = lambda *_: 1 / 0")
+    assert (holder.process.wait(HANG_S), "ZeroDivisionError" in capfd.readouterr().err) == (1, True)
 
 
 @pytest.mark.parametrize(("option", "code", "left"), [("", 2, ["ready"]), ("--retry-forever", 0, [])])
@@ -889,29 +906,31 @@ def test_an_idle_worker_needs_no_time_to_drain(holder: Holder) -> None:
 @pytest.mark.parametrize(
     ("step", "fails", "left"),
     [
-        ("_JobLease.accept", False, [("ready", 0)]),
-        ("QueueRequests.complete", False, []),
-        ("QueueRequests.complete", True, []),
+        ("JobLease.accept", False, [("ready", 0)]),
+        ("QueueRequests.complete_and_claim", False, []),
+        ("QueueRequests.complete_and_claim", True, []),
     ],
 )
 def test_a_drain_may_begin_during_a_claim_or_a_completion(holder: Holder, step, fails, left) -> None:
     setup = f"""
 import signal, threading, time
 from cluster.commands.coordination.drain import Drain
-from raftkv.client import queue_worker
+from raftkv.client import queue_attempt
+from raftkv.client.responses import deadline_exceeded
+queue_attempt.CANCELLED_S = 100
 drains = []
-Drain.take = lambda self, queue, take=Drain.take: drains.append(self) or take(self, queue)
-async def signaled(*arguments, step=queue_worker.{step}):
+Drain.with_bystander = lambda self, enter=Drain.with_bystander: drains.append(self) or enter(self)
+async def signaled(*arguments, step=queue_attempt.{step}):
     signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
     deadline = time.monotonic() + {HANG_S}
     while not drains[0].is_set():
         assert time.monotonic() < deadline, "the drain did not begin"
         time.sleep(0.01)
     if {fails}:
-        queue_worker.{step} = step
-        raise queue_worker.deadline_exceeded()
+        queue_attempt.{step} = step
+        raise deadline_exceeded()
     return await step(*arguments)
-queue_worker.{step} = signaled
+queue_attempt.{step} = signaled
 """
     holder.start("queue work --drain 1h --retry-forever", "true", setup=setup)
     assert holder.process.wait(HANG_S) == 0

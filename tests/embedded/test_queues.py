@@ -209,7 +209,9 @@ def test_an_invalid_option_is_named_in_the_error(option: dict) -> None:
 
 
 @pytest.mark.slow
-def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_path) -> None:
+def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("raftkv.client.queue_attempt.CANCELLED_S", 100)
+
     def run(*words: str, code: int = 0) -> str:
         result = CliRunner().invoke(cli, ["--endpoints", raftkv_node.url, "queue", *words])
         assert result.exit_code == code, result.output

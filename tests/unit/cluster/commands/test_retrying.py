@@ -12,6 +12,7 @@ from tests.unit.fake_node import Reply, problem
 @pytest.fixture(autouse=True)
 def without_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retrying, "RETRY_S", 0)
+    monkeypatch.setattr("raftkv.client.queue_worker.PAUSE_S", (0, 0))
 
 
 def listing(revision: int, *keys: str) -> Reply:
