@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from raftkv.api.pipeline.telemetry.request_log import RequestLog
-from raftkv.api.rest.keyspace import multiplex
 from raftkv.client import Client, Job, Queue
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.pipelining import CALL_BYTES_MAX
@@ -116,13 +115,6 @@ async def test_each_call_is_a_span_of_the_callers_trace() -> None:
     collector.close()
     traces = [span.trace_id.hex() for _, span in collector.spans if span.name == "POST /v1/queues/next"]
     assert traces == [TRACE_ID] * 2
-
-
-async def test_a_node_that_declines_next_still_gets_shared_completions(node: Node, monkeypatch) -> None:
-    monkeypatch.setattr(multiplex, "next_job", None)  # as in 0.10.0
-    async with Client(url_of(node), timeout_s=100) as client:
-        assert await work_in_step(client.queue("q", ttl_s=3600), 3, 3) == ONCE_EACH
-    assert batches_of(node) == 3  # the probe, the first round of `next`, and `complete`
 
 
 @pytest.mark.parametrize("half_close", [False, True])

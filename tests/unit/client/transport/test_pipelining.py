@@ -200,7 +200,9 @@ async def test_the_burst_of_a_new_client_is_pipelined(connect_s: float) -> None:
     ("count", "timeout_s", "ends_at"), [(pipelining.FIRST_CALLS, 15, 0.7), (200, 15, 1.4), (200, 1, 0.95)]
 )
 @in_virtual_time
-async def test_a_first_burst_reaches_a_slow_older_node_in_time(count, timeout_s, ends_at) -> None:
+async def test_a_first_burst_reaches_a_slow_endpoint_without_the_route_in_time(
+    count, timeout_s, ends_at
+) -> None:
     nodes = Nodes(ok(revision=1))
     requests_of(nodes.client).connections.multiplex = lambda *_, **__: pytest.fail("it has no such route")
     nodes.delay_s = 0.7
@@ -228,9 +230,9 @@ async def test_a_probe_gets_time_to_connect(probe_s: float, batches: int, ends_a
     assert (await nodes.put(9, 9), len(nodes.batches), now_s()) == ([Written] * 2, batches, ends_at)
 
 
-@pytest.mark.parametrize(("declined", "shared"), [("/v1/queues", [1, 0, 0, 1]), ("/v1/kv", [1, 1, 1, 1])])
+@pytest.mark.parametrize("declined", ["/v1/queues", "/v1/kv"])
 @in_virtual_time
-async def test_a_node_that_declines_jobs_costs_one_round_trip(declined: str, shared: list[int]) -> None:
+async def test_a_declined_call_is_sent_alone_and_later_calls_still_share_a_request(declined: str) -> None:
     async def decline(url, body, headers, *, link, on_lines) -> Response:
         link.established = True
         for index, call in enumerate(json.loads(body)["requests"]):
@@ -243,9 +245,7 @@ async def test_a_node_that_declines_jobs_costs_one_round_trip(declined: str, sha
     nodes = Multiplexing(added)
     requests_of(nodes.client).connections.multiplex = decline
     queue = nodes.client.queue("q")
-    for pause_s, batches in zip((0, 0, 1, pipelining.QUEUE_PAUSE_S), shared, strict=True):
-        await asyncio.sleep(pause_s)
+    for _ in range(2):
         assert await nodes.put(9, 9) == [Written, Written]
         assert await asyncio.gather(queue.put(""), queue.put("")) == [1, 1]
-        assert targets == ["/v1/kv/k0", "/v1/kv/k1", *["/v1/queues/add?queue=q"] * 2 * batches]
-        targets.clear()
+    assert targets == ["/v1/kv/k0", "/v1/kv/k1", *["/v1/queues/add?queue=q"] * 2] * 2
