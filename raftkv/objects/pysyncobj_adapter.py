@@ -41,8 +41,6 @@ class CallFailed(SyncObjException):  # type: ignore[misc]  # PySyncObj has no ty
     """A call has no result. `errorCode` is PySyncObj's FAIL_REASON. `outcome` is `not_applied` if the call
     will never be applied, and `unknown` if it may have been, or may still be. It is never applied twice."""
 
-    __module__ = "raftkv.objects.consumers"  # Earlier releases look there when they load its pickle.
-
     def __init__(self, code: int | str, detail: str | None = None) -> None:
         super().__init__(code)
         self.detail = str(code) if detail is None else detail
