@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from raftkv.client import (
-    Client,
-    JobStatus,
-    Queue,
-    QueueEmpty,
-)
+from raftkv.client import Client, JobStatus, Queue, QueueEmpty
 
 HOUR_S = 3600
 

@@ -443,3 +443,9 @@ async def test_misuse_raises_a_helpful_error(client: Client) -> None:
     async with replicated_object(client, ReplCounter()) as counter:
         with pytest.raises(ValueError, match="already belongs"):
             Replica(client, "other", {"it": counter})
+
+
+def test_a_result_is_a_copy_of_the_stored_value(raftkv_node) -> None:
+    with Replica(raftkv_node.client, "app", {"it": (jobs := ReplDict())}):
+        jobs.setdefault("a", [], sync=True).append("local")
+        assert jobs["a"] == []

@@ -444,3 +444,15 @@ def test_the_command_line_adds_a_delayed_job_once(raftkv_node) -> None:
     options = ("--delay=1h", f"--idempotency-key={uuid4()}", "--idempotency-ttl=1d")
     assert [run("put", "mail", "job", *options) for _ in range(2)] == [{"id": 1}] * 2
     assert run("list", "mail")["state"] == "delayed"
+
+
+def test_the_tenth_attempt_is_the_last_by_default(raftkv_node) -> None:
+    client = raftkv_node.client
+    queue = client.queue("mail", backoff_s=0)
+    for _ in range(2):
+        client.put(f"mail/attempts/{queue.put(''):012}", "9")
+    with suppress(KeyError), queue.take():
+        raise KeyError
+    words = ["--endpoints", raftkv_node.url, "queue", "work", "mail", "--count=1", "--", "false"]
+    assert CliRunner().invoke(cli, words).exit_code == 0
+    assert [(job.state, job.attempts) for job in queue.jobs()] == [("dead", 10)] * 2
