@@ -23,7 +23,7 @@ from raftkv.client.transport.requests import Mixin, Request, json_request
 OPERATION_POLL_SECONDS: Final = 0.1
 OPERATION_ATTEMPTS_MAX: Final = 4  # A rolling restart can move the leadership several times.
 _LEADERSHIP_LOST: Final = ("store_fenced", "not_ready", "draining")  # Codes of a failed operation.
-# Accepting the newest format avoids a conversion.
+# Nodes of 0.11.0 need this header. Without it, they convert a download to a format that has no quotas.
 _NEWEST_SNAPSHOT_FORMAT: Final = {"Raftkv-Snapshot-Format": "8"}
 _VALUES: Final = "/v1/cluster/values"
 _MEMBERS: Final = "/v1/cluster/members"

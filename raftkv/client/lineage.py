@@ -15,7 +15,7 @@ class Lineage:
     that was restored from this one is an exception, because it knows which revisions the two share."""
 
     def __init__(self, cluster: str = "") -> None:
-        self._cluster = cluster  # It stays unknown with nodes before 0.9.0.
+        self._cluster = cluster  # If it is empty, the next response decides.
 
     def continues_in(self, headers: Mapping[str, str]) -> bool:
         """Moves to the cluster of a response with these headers, unless the revision is not valid there."""

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import (
-    contextmanager,
-    suppress,
-)
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from random import Random
@@ -15,19 +12,8 @@ from typing import Final
 
 from raftkv.client.coordination import CANCELLED_S, Keepalive, new_lease_id, release_lease
 from raftkv.client.log_errors import log
-from raftkv.client.queue_protocol import (
-    Claim,
-    QueueClient,
-    QueueRequests,
-)
-from raftkv.client.responses import (
-    NO_STATUS,
-    ClientError,
-    LockLost,
-    NotFound,
-    OutcomeUnknown,
-    Problem,
-)
+from raftkv.client.queue_protocol import Claim, QueueClient, QueueRequests
+from raftkv.client.responses import NO_STATUS, ClientError, LockLost, NotFound, OutcomeUnknown, Problem
 from raftkv.client.retry import cause_of
 from raftkv.system.clock import now_s
 

@@ -11,13 +11,7 @@ from typing import Final
 from raftkv.client.coordination import RETRY_S
 from raftkv.client.log_errors import log
 from raftkv.client.queue_attempt import JobAttempt, JobLease, reason_of
-from raftkv.client.queue_protocol import (
-    Claim,
-    QueueClient,
-    QueueRequests,
-    is_unreadable,
-    may_be_intact,
-)
+from raftkv.client.queue_protocol import Claim, QueueClient, QueueRequests, is_unreadable, may_be_intact
 from raftkv.client.responses import (
     ClientError,
     LockLost,

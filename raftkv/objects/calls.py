@@ -2,7 +2,7 @@
 
 In the log, a call is `[object, method, args, kwargs]`, encoded as JSON by `state/codec.py`. It is a list if
 the arguments fitted the method's parameters in the calling process. It is a tuple if that isn't known, as in
-release 0.2.0, which reads both.
+the logs of release 0.2.0.
 """
 
 from __future__ import annotations

@@ -62,9 +62,8 @@ DISPUTED_SEGMENTS_MAX: Final = 32  # One transaction disputes at most this many.
 APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
 ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
 
-# A flag in an entry's ID that announces a checkpoint in place of `CHECKPOINT_SUFFIX`. Processes of release
-# 0.3.0 ignore the flag, and so don't compare that checkpoint with their own state, which has attributes that
-# later releases leave out.
+# A flag in an entry's ID that announces a checkpoint in place of `CHECKPOINT_SUFFIX`, if the objects have
+# local attributes. Release 0.3.0 never wrote it, which is how `older/rules.py` recognizes its logs.
 QUIET_CHECKPOINT: Final = "~checkpoint"
 
 # The first line of an entry is one of these two. A suffix announces that its writer is taking a checkpoint.
@@ -101,10 +100,8 @@ class Entry:
     """Calls of one process. With `starts_checkpoint`, that process saves the state before this entry.
 
     A full entry ID is a random token, any flags, and the code version of its writer, as in
-    `h3Yq0c~declared.1`. Release 0.2.0 wrote only the token, and 0.3.0 no flags. Both ignore flags and
-    origins, and delete origins together with their segment. So processes of all releases can share a log,
-    until one of them declares its hooks. Earlier releases would misapply its entries, so those have a header
-    that stops them.
+    `h3Yq0c~declared.1`. In the logs of release 0.2.0 it is only the token, and in those of 0.3.0 it has no
+    flags. An entry with declared hooks also has a header, which stops a reader that would misapply it.
     """
 
     segment: int

@@ -323,8 +323,8 @@ async def read_groups_of_lines(
 ) -> AsyncIterator[list[bytes]]:
     """Like `read_lines`, but yields the lines that have arrived together as one list.
 
-    With `heartbeat_silence_s`, empty lines are heartbeats. That limit replaces `silence_s` after the first
-    one, since an older node sends none."""
+    With `heartbeat_silence_s`, empty lines are heartbeats. That limit replaces `silence_s` once the first
+    one has shown that they arrive."""
     rest = b""
     while True:
         try:

@@ -303,9 +303,8 @@ class Replicator:
         return None
 
     def _entry_for(self, batch: CallBatch, *, starts_checkpoint: bool) -> Entry:
-        # Release 0.3.0 treats some local attributes as state, and would dispute a checkpoint without them. If
-        # the objects have such attributes (`has_candidates`), the checkpoint is announced in a quiet form,
-        # which that release ignores.
+        # The flag is part of the log's format. `older/rules.py` takes a checkpoint of such objects without it
+        # for a sign that the log is from release 0.3.0, and would then count the calls of hooks differently.
         is_quiet = starts_checkpoint and self._consumers.has_candidates
         return Entry(
             segment=batch.segment,

@@ -2,7 +2,7 @@
 
 A checkpoint has a header line, and then one line for each object that the header names, all in the JSON
 format of `codec.py`. Objects in their initial state are left out, so that a new object can be deployed before
-older processes know it. The header maps each name to:
+all processes know it. The header maps each name to:
 
     digest      the SHA-256 of the object's line
     deleted     the attributes that the object has lost
@@ -11,7 +11,7 @@ older processes know it. The header maps each name to:
     undecided   the attributes that are left out because no method has changed them; may be absent
     positions   the field names of each type in the line that is stored by position; may be absent
 
-Release 0.2.0 wrote a list of names instead. It only iterates over the header, so it can load both forms.
+The checkpoints of release 0.2.0 have a list of names instead.
 """
 
 from __future__ import annotations
