@@ -16,7 +16,6 @@ from raftkv.client import (
     NotFound,
     OverQuota,
     PreconditionFailed,
-    SyncClient,
     copying,
 )
 from raftkv.client.transport.requests import Request
@@ -316,7 +315,7 @@ def test_the_commands_show_a_keys_expiry(raftkv_node, tmp_path) -> None:
     assert raftkv_node.client.get("b/session").value == b"x"
 
 
-def test_the_json_of_an_expiring_key_is_a_valid_batch_line(raftkv_node, monkeypatch) -> None:
+def test_the_json_of_an_expiring_key_is_a_valid_batch_line(raftkv_node) -> None:
     def post(line: str) -> int:
         headers = {"Content-Type": "application/x-ndjson"}
         request = urllib_request.Request(f"{raftkv_node.url}/v1/batch", line.encode(), headers)
@@ -328,9 +327,6 @@ def test_the_json_of_an_expiring_key_is_a_valid_batch_line(raftkv_node, monkeypa
     assert post(line.replace("session", "saved")) == 201
     assert raftkv_node.client.get_item("saved").lease is None
     assert post('{"key":"new","value":"x","expires_in_ms":1000}') == 400
-
-    monkeypatch.setattr(SyncClient, "status", lambda _: {"protocol_level": 9})
-    assert "expires_in_ms" not in json.loads(run_text("kv", "get", "session", "-o", "json").stdout)
 
 
 @pytest.mark.parametrize("names", [("a/1", "b/1"), ("--prefix", "a/", "b/")])

@@ -6,16 +6,13 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from itertools import pairwise
-from unittest.mock import Mock
 
 import aiohttp
 import pytest
 
-from raftkv.api.pipeline.writes import check_level
 from raftkv.client import Client, LineResult, NotARaftkv, OutcomeUnknown, Unavailable, batch
 from raftkv.client.retry import Again
 from raftkv.client.transport.requests import Stream, requests_of
-from raftkv.errors import NotReady
 from tests.unit.client.virtual import N1, N2, NEVER_S, Body, in_virtual_time, now_s
 
 DONE = b'{"status": 201}\n'
@@ -120,26 +117,13 @@ async def test_a_line_outlasts_the_clients_timeout_only_once_a_node_has_responde
 
 
 def needs_upgrade() -> bytes:
-    with pytest.raises(NotReady) as refusal:
-        check_level(Mock(**{"service.leadership.level": 8}), 9)
-    return (
-        json.dumps(json.loads(LATER) | {"code": "not_ready", "detail": str(refusal.value)}).encode() + b"\n"
-    )
+    return json.dumps(json.loads(LATER) | {"code": "not_ready", "cause": "upgrade_required"}).encode() + b"\n"
 
 
 @in_virtual_time
 async def test_all_lines_together_wait_for_an_upgrade_as_long_as_one_write() -> None:
     refusal = (0.1, needs_upgrade())
     cluster = Cluster(refusal, refusal, (5, *refusal * 3), timeout_s=5)
-    await cluster.run("aaa")
-    assert [type(result.error) for result in cluster.results] == [Unavailable] * 3
-    assert len(cluster.opened) == 3
-
-
-@in_virtual_time
-async def test_an_upgrade_is_recognized_by_its_cause() -> None:
-    line = json.dumps(json.loads(LATER) | {"code": "not_ready", "cause": "upgrade_required"}).encode() + b"\n"
-    cluster = Cluster((0.1, line), (0.1, line), (5, *(0.1, line) * 3), timeout_s=5)
     await cluster.run("aaa")
     assert [type(result.error) for result in cluster.results] == [Unavailable] * 3
     assert len(cluster.opened) == 3

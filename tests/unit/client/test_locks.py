@@ -150,7 +150,7 @@ async def test_a_waiter_gives_up_on_a_proxy_without_nodes(page, wait_s, other_an
 @pytest.mark.parametrize("other_waiters", [0, 1000], ids=["short polls", "long polls"])
 @pytest.mark.parametrize(
     ("fields", "warnings"),
-    [({"cause": "blocked_by_key"}, 1), ({"detail": "the lock is blocked by a key"}, 1), ({}, 0)],
+    [({"cause": "blocked_by_key"}, 1), ({"detail": "the lock is blocked by a key"}, 0), ({}, 0)],
 )
 @in_virtual_time
 async def test_only_an_unrelated_key_is_logged_and_only_once(fields, warnings, other_waiters, caplog) -> None:
