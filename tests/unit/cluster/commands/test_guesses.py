@@ -104,10 +104,17 @@ def test_help_shows_the_help_and_runs_nothing(line, command):
     assert (result.exit_code, result.stdout) == (0, run(*command.split(), "--help").stdout)
 
 
-@pytest.mark.parametrize("name", ["verify", "download", "drill"])
+@pytest.mark.parametrize("name", ["verify", "download"])
 def test_a_backup_command_under_snapshot_is_answered_with_its_name(name):
     result = run("snapshot", name, "latest", "--from", "file:///backups")
     assert (result.exit_code, f"Use `raftkv backup {name}`." in result.stderr) == (2, True)
+
+
+def test_the_drill_of_the_previous_chart_runs(tmp_path):
+    arguments = ("--from", tmp_path.as_uri(), "--nodes", "1")
+    result, expected = run("snapshot", "drill", *arguments), run("backup", "drill", *arguments)
+    assert (result.exit_code, result.output) == (expected.exit_code, expected.output)
+    assert result.exit_code != EXIT_USAGE
 
 
 @pytest.mark.parametrize("command", ["restore", "backup restore"])
