@@ -21,7 +21,7 @@ from raftkv.client import (
     reads,
     watching,
 )
-from raftkv.client.queues import JobNotStarted
+from raftkv.client.queue_attempt import JobNotStarted
 from tests.contract.conftest import Node
 
 HOUR_S = 3600
