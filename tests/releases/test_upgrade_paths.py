@@ -5,7 +5,6 @@ Either all nodes stop and start on the new release, or they pass through a relea
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
@@ -16,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -129,7 +129,9 @@ def test_a_majority_of_a_killed_cluster_starts_on_the_new_release(release: Relea
 
 
 @pytest.mark.advice("other_protocol")
-@pytest.mark.parametrize(("first", "way"), [("n1", "through 0.11.0"), ("n3", "stop all nodes")])
+@pytest.mark.parametrize(
+    ("first", "way"), [("n1", "through 0.11.0"), ("n3", "stop all nodes"), ("n2", "roll back first")]
+)
 def test_a_node_that_skips_a_release_is_refused_and_both_ways_work(
     first: str, way: str, tmp_path: Path
 ) -> None:
@@ -137,7 +139,7 @@ def test_a_node_that_skips_a_release_is_refused_and_both_ways_work(
         others = [name for name in cluster.names if name != first]
         cluster.stop(first, HANG_S)
         cluster.write(others[0])
-        before = replicated_files(cluster.node_dir(first))
+        before = durable_state(cluster.node_dir(first))
 
         cluster.restart_on(TODAY, first)
         refusal = wait_until(partial(logged, cluster, first, "too old"), "no refusal is logged")
@@ -147,9 +149,13 @@ def test_a_node_that_skips_a_release_is_refused_and_both_ways_work(
             cluster.write(name)
         wait_until(lambda: cluster.get(first, "/readyz").status == 503)
         cluster.stop(first, HANG_S)
-        assert replicated_files(cluster.node_dir(first)) == before
+        assert durable_state(cluster.node_dir(first)) == before
 
-        if way == "stop all nodes":
+        if way == "roll back first":
+            cluster.restart_on(checkout(TOO_OLD), first)
+            cluster.wait_ready()
+            cluster.write(first)
+        if way != "through 0.11.0":
             cluster.restart_on(TODAY, *cluster.names)
         else:
             for build in (checkout(INTERMEDIATE), TODAY):
@@ -167,10 +173,17 @@ def logged(cluster: MixedCluster, name: str, words: str) -> str:
     )
 
 
-def replicated_files(directory: Path) -> dict[Path, str]:
-    """Returns the digests of the files that hold a member's identity, votes and data."""
-    paths = (directory / "identity.json", *directory.glob("journal/*"), *directory.glob("snapshots/*"))
-    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in paths}
+def durable_state(directory: Path) -> dict[str, Any]:
+    """Describes a member's identity, snapshots, vote and log. Every start rewrites the journal's files."""
+    segments = json.loads(raftkv("journal", "inspect", directory, "-o", "json"))["segments"]
+    records = [record for each in segments for frame in each["frames"] for record in frame["records"]]
+    return {
+        "files": {
+            path: path.read_bytes() for path in (directory / "identity.json", *directory.glob("snapshots/*"))
+        },
+        "vote": [record for record in records if record["kind"] == "hard_state"][-1],
+        "log": {record["index"]: record["term"] for record in records if {"index", "term"} <= record.keys()},
+    }
 
 
 def test_a_node_is_not_ready_under_a_leader_whose_level_is_too_low(tmp_path: Path) -> None:
