@@ -137,7 +137,9 @@ def running(site: Path, names: Sequence[str], build: Build = TODAY) -> Iterator[
         "raftkv.server.main, raftkv.server.preflight, "
         "cluster.commands.diagnosis.probe, cluster.commands.setup.serve"
     )
-    subprocess.run(build.python("-c", f"import {modules}, cluster.diagnosis.store_checks"), check=True)
+    subprocess.run(TODAY.python("-c", f"import {modules}, cluster.diagnosis.store_checks"), check=True)
+    if build != TODAY:  # A release may have other module names.
+        subprocess.run(build.python("-m", "compileall", "-q", str(build.root)), check=True)
     with Network([name for name in names if name != HUB]) as network, network.entered(), ExitStack() as stack:
         _write_shared_files(site, network)
         hosts = {name: Host(site, name, network, build) for name in names}
