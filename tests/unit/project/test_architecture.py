@@ -389,8 +389,8 @@ RECEIVERS = {
     "service": "WatchStart WatchStream alarms header header_field member_id reserve wait_until_current "
     "accepts_uploads",
     "service.watches": "follow",
-    "machine": "check_after check_has_history check_readable compacted is_retained may_be_overtaken "
-    "usage_by_client values_status",
+    "machine": "check_after check_has_history check_readable check_started compacted_revision is_retained "
+    "is_starting may_be_overtaken usage_by_client values_status",
 }
 
 

@@ -100,7 +100,7 @@ def log_events() -> set[str]:
                     args=[ast.Constant(value=str(message)), *_],
                 ) if level in levels:
                     events.add(message.split()[0])
-    return events
+    return events - {"%s"}  # The client passes on a sentence for people, which is not an event.
 
 
 @pytest.mark.slow
