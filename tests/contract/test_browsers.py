@@ -167,7 +167,7 @@ async def test_a_stored_content_type_cannot_inject_headers(node: Node) -> None:
 
     await node.service.write(
         Put(b"a", b"1", injected), deadline=deadline_in(60)
-    )  # as an older release may have stored it
+    )  # as stored data may have it
     response = await node.http("GET", "/v1/kv/a")
     assert (response.body, response.headers["content-type"]) == (b"1", "application/octet-stream")
     assert "sandbox" in response.headers["content-security-policy"]

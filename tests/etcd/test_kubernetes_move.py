@@ -99,6 +99,7 @@ async def test_kubernetes_has_all_of_its_objects_after_each_move(tmp_path):
 
     base = find_base_port()
     restore = [
+        "backup",
         "restore",
         f"--from={tmp_path}/first.db",
         f"--data-dir={tmp_path}/raftkv",

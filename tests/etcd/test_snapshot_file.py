@@ -166,7 +166,15 @@ def test_damage_anywhere_is_rejected():
 def test_restore_names_what_is_wrong_with_a_file(tmp_path, content, options, exit_code, message):
     if content is not None:
         (tmp_path / "db").write_bytes(content)
-    args = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / "data"), *options]
+    args = [
+        "backup",
+        "restore",
+        "--from",
+        str(tmp_path / "db"),
+        "--data-dir",
+        str(tmp_path / "data"),
+        *options,
+    ]
     result = CliRunner().invoke(cli, [*args, "--member", "n1=h:1,http://h:2"])
     assert (result.exit_code, message in result.output) == (exit_code, True), result.output
     assert not (tmp_path / "data").exists()
@@ -176,7 +184,15 @@ def test_members_restored_from_different_files_are_different_clusters(tmp_path):
     def cluster_id(name, value):
         (tmp_path / "db").write_bytes(saved(machine_of([Put(b"key", value)])))
         members = [f"--member=n{n}=h{n}:1,http://h{n}:2" for n in (1, 2, 3)]
-        args = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / name), *members]
+        args = [
+            "backup",
+            "restore",
+            "--from",
+            str(tmp_path / "db"),
+            "--data-dir",
+            str(tmp_path / name),
+            *members,
+        ]
         result = CliRunner().invoke(cli, [*args, "--only", name, "--new-cluster-id", "ab" * 16])
         return result.output.split(": cluster ")[1].split()[0]
 
@@ -217,7 +233,13 @@ async def test_data_moves_from_etcd_to_raftkv_and_back(tmp_path):
         await etcdctl("--endpoints", f"127.0.0.1:{port}", "snapshot", "save", tmp_path / "etcd.db")
 
     port = find_base_port(1)
-    args = ["restore", f"--from={tmp_path}/etcd.db", f"--data-dir={tmp_path}/raftkv", f"--base-port={port}"]
+    args = [
+        "backup",
+        "restore",
+        f"--from={tmp_path}/etcd.db",
+        f"--data-dir={tmp_path}/raftkv",
+        f"--base-port={port}",
+    ]
     result = CliRunner().invoke(cli, [*args, "--nodes=1"])
     assert result.exit_code == 0, result.output
     with LocalCluster(tmp_path / "raftkv", nodes=1, base_port=port) as cluster:
@@ -242,7 +264,7 @@ def etcd_directory(tmp_path):
 
 
 def restore(source, tmp_path, *options):
-    args = ["restore", *options, "--from", str(source), "--data-dir", str(tmp_path / "data")]
+    args = ["backup", "restore", *options, "--from", str(source), "--data-dir", str(tmp_path / "data")]
     result = CliRunner().invoke(cli, [*args, "--member", "n1=h:1,http://h:2"])
     assert result.exit_code == 0, result.output
     return result.output
@@ -282,7 +304,9 @@ def test_the_advice_for_a_node_leads_to_the_data_of_etcd(etcd_directory, tmp_pat
 
 
 def test_a_node_does_not_start_in_the_directory_of_a_whole_cluster(etcd_directory, tmp_path):
-    CliRunner().invoke(cli, ["restore", "--from", str(etcd_directory), "--data-dir", str(tmp_path / "up")])
+    CliRunner().invoke(
+        cli, ["backup", "restore", "--from", str(etcd_directory), "--data-dir", str(tmp_path / "up")]
+    )
     with pytest.raises(ConfigError, match="contains a whole cluster"):
         load_or_create(tmp_path / "up", "n1")
 

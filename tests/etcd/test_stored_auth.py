@@ -70,6 +70,7 @@ async def test_users_move_from_etcd_to_raftkv_and_back(tmp_path, release):
 
     base = find_base_port(2)
     restore = [
+        "backup",
         "restore",
         f"--from={tmp_path}/etcd.db",
         f"--data-dir={tmp_path}/raftkv",
@@ -106,6 +107,7 @@ def test_the_copy_of_a_cluster_that_requires_tokens_is_not_open(tmp_path):
         b"",
     )
     restore = [
+        "backup",
         "restore",
         f"--from={tmp_path}/db",
         f"--data-dir={tmp_path}/data",
