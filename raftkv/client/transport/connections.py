@@ -85,7 +85,6 @@ class Connections:
     ) -> None:
         self._headers = headers
         self.credentials = CredentialSource(token, tls)
-        self.has_credentials = token is not None or tls is not None or "Authorization" in headers
         self._resolver = RankingResolver()
         self.is_instrumented = False  # whether a tracing library observes the requests
         # The increased timeouts for nodes whose latest connection has timed out.
