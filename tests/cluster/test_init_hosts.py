@@ -344,7 +344,7 @@ def test_an_upgrade_corrects_the_service_and_keeps_the_administrators_changes(
         admin.on("kv3", f"mkdir {UNIT}.d")
         for file in ("prod/kv1/raftkv.service", f"hosts/kv2{UNIT}", f"hosts/kv3{UNIT}.d/override.conf"):
             admin.append(file, "[Service]", "RestartSec=3")
-        admin.run(shlex.join(old.python("-m", "raftkv", "kv", "put", "hello", "world", "--timeout", "100")))
+        admin.run("raftkv put hello world --timeout 1m")
         admin.follow("Upgrade all nodes together")
         assert admin.get("hello").split() == ["world"]
         with admin.under_load():
@@ -384,11 +384,11 @@ def test_the_latest_release_is_upgraded_under_load_and_rolled_back(tmp_path: Pat
 @pytest.mark.needs("git history")
 def test_a_rolling_upgrade_that_skips_a_release_stops_at_the_first_host(tmp_path: Path) -> None:
     old = checkout(release_of("0.10.0"))
-    command = shlex.join(old.python("-m", "raftkv"))
     with workstation(tmp_path, FOUNDERS, old) as admin:
-        admin.run(f"{command} init --dir prod {' '.join(f'{name}.example.com' for name in FOUNDERS)}")
+        addresses = [f"{name}.example.com" for name in FOUNDERS]
+        admin.run(shlex.join(old.python("-m", "raftkv", "init", "--dir", "prod", *addresses)))
         admin.install()
-        admin.run(f"{command} put hello world --timeout 1m")
+        admin.run("raftkv put hello world --timeout 1m")
 
         admin.run(f"raftkv init --dir prod --upgrade {NEW_WHEEL}")
         admin.run("sed -i s/^start_seconds=600/start_seconds=30/ prod/kv1/on-host.sh")
@@ -396,7 +396,7 @@ def test_a_rolling_upgrade_that_skips_a_release_stops_at_the_first_host(tmp_path
         assert "run 0.11.0 on every member" in admin.on("kv1", "journalctl --unit raftkv")
         for name in FOUNDERS[1:]:
             assert "would break the quorum" in admin.run(f"prod/{name}/install.sh", code=2)
-        admin.run(f"{command} kv append hello s --timeout 1m")
+        admin.run("raftkv kv append hello s --timeout 1m")
 
         admin.follow("Upgrade all nodes together")
         admin.wait_healthy(3)
