@@ -94,8 +94,7 @@ def running(directory: Path, release: Release) -> Iterator[OldCluster]:
         cluster.start_all()
         cluster.wait_ready()
         cluster.wait_level()
-        for name in cluster.names:
-            cluster.write(name)
+        cluster.write(cluster.wait_leader())  # A follower of the first release would redirect.
         yield cluster
 
 
