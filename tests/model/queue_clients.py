@@ -155,15 +155,15 @@ class _ReportedAttempt:
     """Reports the steps of a job under `Queue.work`, including the end, which a handler is not told."""
 
     def __init__(self, claimed: Job, is_stopped: Callable[[], bool], rng: Random, report: Report) -> None:
-        job, lease = name_of(claimed.value), claimed._attempt.lease
+        job, attempt = name_of(claimed.value), claimed._attempt
         self._fails = rng.random() < 0.3
         self.duration_s = rng.choice((0, 0, 0.05, 1.2))
         self._report = lambda event: report(event, job, claimed.token)
-        end_with = lease.end_with
+        end = attempt.end
 
-        async def end_and_report(request: Awaitable[None]) -> None:
+        async def end_and_report(*arguments: object) -> None:
             try:
-                await end_with(request)
+                await end(*arguments)
                 self._report("failed" if self._fails else "completed")
             except LockLost:
                 self._report("failed" if self._fails else "lost")
@@ -174,7 +174,7 @@ class _ReportedAttempt:
             finally:
                 report("waiting", "-")
 
-        lease.end_with = end_and_report
+        attempt.end = end_and_report
         self._report("started" if claimed.value == value_of(job) else "corrupt")
 
     def is_on_hold(self) -> bool:
