@@ -425,8 +425,12 @@ async def test_a_pipelined_write_that_needs_a_cold_value_is_not_applied_after_th
     async with running_node() as node:
         outcomes = []
         for command in (Append(b"k/01", b"first", 1 << 20), Put(b"k/01", b"second")):
-            node.service.writes.write_soon(
-                [command], outcomes.append, deadline=deadline_in(60), pipelined=True
+            node.service.writes.write_all(
+                [command],
+                lambda *group: outcomes.append(group),
+                deadline=deadline_in(60),
+                size_bytes=0,
+                pipelined=True,
             )
         await until(lambda: len(outcomes) == 2)
         assert (node.service.machine.get(b"k/01").value, node.store.reads) == (b"second", 0)
