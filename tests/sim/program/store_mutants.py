@@ -97,7 +97,10 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
-        (Edit(migration.Migration, "_should_switch", "self._is_alias or", "True or"),),
+        (
+            Edit(migration.Migration, "_should_switch", "self._is_alias or", "True or"),
+            Edit(migration.Migration, "_wait_until_found", "self._is_alias or", "True or"),
+        ),
         episode="move_and_forget_a_node",
         seed=34,
     ),
