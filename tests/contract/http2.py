@@ -158,6 +158,10 @@ class Response:
         return int(self.headers[":status"])
 
 
+def request_headers(method: str, path: str, *extra: tuple[str, str]) -> Headers:
+    return [(":method", method), (":scheme", "http"), (":authority", "test"), (":path", path), *extra]
+
+
 def grpc_headers(path: str) -> Headers:
     return [
         (":method", "POST"),

@@ -28,8 +28,7 @@ from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.connections import BROKEN, SAME, both
 from tests.contract.garbage import assert_freed
-from tests.contract.http2 import Client, Http2, grpc_headers, to_http2
-from tests.contract.http2_headers import request_headers
+from tests.contract.http2 import Client, Http2, grpc_headers, request_headers, to_http2
 from tests.contract.plain import DEADLINE_S
 from tests.contract.test_http import *  # noqa: F403
 from tests.support.certificates import Certificates

@@ -12,8 +12,7 @@ from h2.events import ConnectionTerminated, PingAckReceived, StreamReset
 from raftkv.api.http import app, http2
 from raftkv.config.limits import Limits
 from tests.contract.conftest import Node
-from tests.contract.http2 import Client
-from tests.contract.http2_headers import request_headers
+from tests.contract.http2 import Client, request_headers
 from tests.support.waiting import HANG_S, until
 
 JSON = ("content-type", "application/json")

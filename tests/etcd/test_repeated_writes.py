@@ -20,8 +20,7 @@ from raftkv.api.wire.grpc import framed
 from raftkv.api.wire.http2 import frames
 from raftkv.config.limits import Limits
 from tests.contract.conftest import start_node
-from tests.contract.http2 import Client, grpc_headers
-from tests.contract.http2_headers import request_headers
+from tests.contract.http2 import Client, grpc_headers, request_headers
 from tests.contract.plain import request
 from tests.support.waiting import HANG_S, until
 
