@@ -155,7 +155,6 @@ class History(Bounds):
             if evicted is not None and evicted > self.floor:
                 self.raise_floor(evicted)
         if self._dropped_to < self.floor:
-            # `isolates` is set once all members support summaries.
             if self.isolates:
                 self._summarize(intervals)
             self._drop_to(self.floor)

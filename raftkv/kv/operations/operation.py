@@ -32,12 +32,11 @@ from raftkv.kv.tokens import Token
 from raftkv.levels import LEVEL_MIN
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Rejected, Result
 
-# The most keys that a transaction's ranges may cover under the legacy rules. They take 5 to 50 ms.
+# A command with more keys in its ranges counts as long: these take 5 to 50 ms. The legacy rules reject it.
 RANGE_KEYS_MAX: Final = 10_000
 _MEASURED_KEYS_MAX: Final = 1_001  # a page, and the key that shows whether more follow
 COUNTED_BYTES_MAX: Final = 256 << 20  # Measuring a large range stops at this size.
 ALL_KEYS: Final = 1 << 62  # as the `limit` of a range operation: unlimited
-TOO_MUCH: Final = 1 << 62  # a size in bytes that exceeds every response limit
 # The growth of a lease, a token or a role. The quota does not count their size. But they do take space, so a
 # node that has none left must reject them.
 NOMINAL_GROWTH: Final = 1
@@ -114,16 +113,12 @@ class PendingWrites(dict[Key, int]):
     def range_bytes(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
     ) -> int:
-        """Returns an upper bound on the size of the range's first items at this point of the transaction.
-        Under the legacy rules, returns TOO_MUCH if the transaction's ranges have too many keys in total.
-        """
+        """Returns an upper bound on the size of the range's first items at this point of the transaction."""
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
         noted = 0 if keys_only else self._noted_within(start, end)
         has_many_keys = self._range_keys > RANGE_KEYS_MAX and limit > 0
-        if has_many_keys and self.machine.has_legacy_rules:
-            return TOO_MUCH
         if not has_many_keys or limit <= _MEASURED_KEYS_MAX:  # few enough keys to measure exactly
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
             return sum(map(len, keys)) + (0 if keys_only else items.bytes_of(records)) + noted

@@ -227,7 +227,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 "await service.read_barrier(LINEARIZABLE, deadline=self._request.step_deadline(1)); "
                 "watch = self._watch(predecessor, Deadline(min(next_duty_at, began + RECHECK_S)))",
             ),
-            Edit(locks._Removal, "_ended", "retries = self._retries", "retries = False"),
+            Edit(locks._Removal, "_ended", "if isinstance(outcome, RaftkvError) and", "if False and"),
         ),
         exposed_by=scenario("queue"),
     ),

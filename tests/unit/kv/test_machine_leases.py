@@ -43,7 +43,7 @@ from raftkv.kv.operations.fenced import LockLost
 from raftkv.kv.operations.get import Got, GotRange
 from raftkv.kv.operations.increment import NotANumber
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted, LeaseRefused
-from raftkv.kv.operations.operation import TOO_MUCH, PendingWrites, PreconditionFailed
+from raftkv.kv.operations.operation import PendingWrites, PreconditionFailed
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TooMuchToRead, TransactionDone
 from raftkv.kv.record import lease
@@ -319,7 +319,7 @@ def test_a_transaction_scans_a_bounded_number_of_keys(log: Log, monkeypatch: pyt
     assert log.machine.get(b"x") is None
 
 
-def test_an_oversized_response_is_rejected_without_reading_every_range(
+def test_an_oversized_response_is_measured_without_reading_every_range(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request of a few hundred bytes can name the same million keys a hundred times."""
@@ -335,7 +335,7 @@ def test_an_oversized_response_is_rejected_without_reading_every_range(
     assert size_of(whole_range, first, first) < size_of(first, deletes) < MIB
     monkeypatch.setattr(Table, "read", None)  # It must not be called.
     monkeypatch.setattr(operation, "RANGE_KEYS_MAX", 4)
-    assert size_of(whole_range, *(first,) * 99) > size_of(deletes) >= TOO_MUCH
+    assert size_of(*(whole_range,) * 99) == 99 * size_of(whole_range) > 0
 
 
 def test_a_transaction_deletes_a_bounded_number_of_keys(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -38,7 +38,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.operations import leases as lease_operations
 from raftkv.kv.operations.fenced import LockLost
 from raftkv.kv.operations.leases import LeaseRefused, LeasesRenewed
-from raftkv.kv.operations.operation import ALL_KEYS, TOO_MUCH, PendingWrites
+from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.tokens import User
 from raftkv.raft import applier
@@ -274,7 +274,6 @@ def test_key_limits_apply_only_under_the_legacy_rules(monkeypatch: pytest.Monkey
         machine.apply(1, 0, command)
     machine = Machine.load(machine.state(), pages_of(machine)[1:])
     limited = begin is KeepHistory
-    assert (EVERYTHING.response_bytes(PendingWrites(machine)) >= TOO_MUCH) == limited
     assert isinstance(machine.apply(2, 0, LeasedPut(b"7th", b"", lease=7)).result, LeaseRefused) == limited
     assert isinstance(machine.apply(3, 0, EVERYTHING).result, TooMuchToRead) == limited
     assert machine.items.count_within(b"p/", b"p0") == (6 if limited else 0)
