@@ -20,37 +20,7 @@ from typing import Final, assert_never
 
 from raftkv.model import Member
 
-_LOST_MIRROR: Final = "If the mirror is permanently lost, start the nodes without --mirror"
-
-
-@dataclass(frozen=True, slots=True)
-class DamagedRecord:
-    """The store's list of clusters is unreadable."""
-
-    url: str
-
-
-@dataclass(frozen=True, slots=True)
-class UnfinishedCopy:
-    """A migration or a new mirror has only begun to copy a cluster into the store."""
-
-    url: str
-    cluster: str
-    source_url: str  # empty if it is unknown
-
-
-@dataclass(frozen=True, slots=True)
-class BackupOnlyInMirror:
-    url: str
-    mirror_url: str
-
-
-@dataclass(frozen=True, slots=True)
-class UnreadableMirror:
-    error: str
-
-
-Finding = DamagedRecord | UnfinishedCopy | BackupOnlyInMirror | UnreadableMirror
+LOST_MIRROR: Final = "If the mirror is permanently lost, start the nodes without --mirror"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +32,7 @@ class Empty:
 class Incomplete:
     """There may be backups that the store doesn't list."""
 
-    findings: tuple[Finding, ...]
+    reasons: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,9 +89,8 @@ def decide(inspection: Inspection, members: Sequence[Member], *, requires_tokens
     match inspection.found:
         case Empty():
             return Bootstrap()
-        case Incomplete(findings):
-            problems = "; ".join(_describe(finding, options) for finding in findings)
-            return Wait(f"{problems}. {manual_restore('--from URL')}")
+        case Incomplete(reasons):
+            return Wait(f"{'; '.join(reasons)}. {manual_restore('--from URL')}")
         case Competing(clusters):
             return Wait(
                 f"the backup store has several clusters that may be current: {', '.join(sorted(clusters))}. "
@@ -131,27 +100,6 @@ def decide(inspection: Inspection, members: Sequence[Member], *, requires_tokens
             )
         case Current() as current:
             return _decide_on(current, options, members, requires_tokens=requires_tokens)
-        case other:
-            assert_never(other)
-
-
-def _describe(finding: Finding, options: str) -> str:
-    match finding:
-        case DamagedRecord(url):
-            return f"the list of clusters in {url} is damaged"
-        case UnfinishedCopy(url, cluster, source_url):
-            return (
-                f"{url} has an unfinished copy of cluster {cluster}. To restore that cluster, set "
-                f"--snapshots to {source_url or 'the store that it came from'}. Otherwise, delete the copy "
-                f"with `raftkv backup remove-cluster {cluster} {options} --delete-values`"
-            )
-        case BackupOnlyInMirror(url, mirror_url):
-            return (
-                f"{url} has no backup, but its mirror {mirror_url} has: check that the backup store is "
-                "mounted"
-            )
-        case UnreadableMirror(error):
-            return f"the mirror may have later writes, but can't be read: {error}. {_LOST_MIRROR}"
         case other:
             assert_never(other)
 
@@ -166,7 +114,7 @@ def _decide_on(found: Current, options: str, members: Sequence[Member], *, requi
             f"--member list and without --join. {manually}"
         )
     if found.is_mirror_missing or found.possible_losses or not found.members:
-        missing = [f"its mirror was not found: check that it is mounted. {_LOST_MIRROR}"]
+        missing = [f"its mirror was not found: check that it is mounted. {LOST_MIRROR}"]
         reasons = [*missing, *found.possible_losses] if found.is_mirror_missing else found.possible_losses
         doubts = "; ".join(reasons) or "neither a snapshot nor its log can be read"
         return Wait(

@@ -15,18 +15,7 @@ from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.reading.tokens import staleness_of
 from raftkv.backup.tiered.objects import parse_part_name
 from raftkv.errors import RaftkvError
-from raftkv.restore.automatic import (
-    BackupOnlyInMirror,
-    Competing,
-    Current,
-    DamagedRecord,
-    Empty,
-    Finding,
-    Incomplete,
-    Inspection,
-    UnfinishedCopy,
-    UnreadableMirror,
-)
+from raftkv.restore.automatic import LOST_MIRROR, Competing, Current, Empty, Incomplete, Inspection
 from raftkv.restore.later_writes import OpenStore
 from raftkv.restore.restore_plan import automatic_plan
 from raftkv.restore.source_check import LossPolicy, SourceCheck
@@ -37,20 +26,23 @@ def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", inst
     with open_store(url) as store:
         survey = read_survey(store)
         clusters = _clusters_with_backups(store, survey, instance)
-        findings = list(_check_store(store, survey, has_backups=bool(clusters)))
+        reasons = list(_check_store(store, survey, has_backups=bool(clusters)))
         mirror_id = None
         if mirror_url:
             try:
                 with open_store(mirror_url) as mirror:
                     mirror_id = mirror.id()
                     if not clusters and mirror.clusters():
-                        findings.append(BackupOnlyInMirror(store.url, mirror.url))
+                        reasons.append(
+                            f"{store.url} has no backup, but its mirror {mirror.url} has: check that the "
+                            "backup store is mounted"
+                        )
                     elif not clusters:
                         _check_mounted(mirror)
             except RaftkvError as error:
-                findings.append(UnreadableMirror(str(error)))
-        if findings:
-            return Inspection(store.options, Incomplete(tuple(findings)))
+                reasons.append(f"the mirror may have later writes, but can't be read: {error}. {LOST_MIRROR}")
+        if reasons:
+            return Inspection(store.options, Incomplete(tuple(reasons)))
         if not clusters:
             _check_mounted(store)
             return Inspection(store.options, Empty())
@@ -64,16 +56,14 @@ def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", inst
         return Inspection(store.options, found)
 
 
-def _check_store(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[Finding]:
+def _check_store(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[str]:
     if store.id() is not None:
         yield from _unfinished_copies(store, survey, has_backups=has_backups)
     elif not has_backups and store.bucket.load(RECORD) is not None:
-        yield DamagedRecord(store.url)
+        yield f"the list of clusters in {store.url} is damaged"
 
 
-def _unfinished_copies(
-    store: BackupStore, survey: Survey[Timeline], *, has_backups: bool
-) -> Iterator[Finding]:
+def _unfinished_copies(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[str]:
     """A move and a new mirror copy all offloaded values first, and only then does the store list the cluster.
     Beside a backup, values alone mean nothing, because a restore that has not finished leaves them too."""
     names = store.bucket.names("")
@@ -82,7 +72,12 @@ def _unfinished_copies(
     for cluster in sorted((moved | with_values) - set(survey.stored)):
         previous = load_move(store, cluster).document.needed
         if (previous or cluster in with_values) and not survey.successors(cluster):
-            yield UnfinishedCopy(store.url, cluster, previous[0].url if previous else "")
+            yield (
+                f"{store.url} has an unfinished copy of cluster {cluster}. To restore that cluster, set "
+                f"--snapshots to {previous[0].url if previous else 'the store that it came from'}. "
+                f"Otherwise, delete the copy with `raftkv backup remove-cluster {cluster} {store.options} "
+                "--delete-values`"
+            )
 
 
 def _check_mounted(store: BackupStore) -> None:
