@@ -4,7 +4,6 @@ Writes are normally forwarded as operations (`raft/requests/forwarding.py`). Rel
 need the leader itself, such as a membership change. A request travels over the Raft connection
 (`node/peers/tunnel.py`).
 
-    relay.py     what is sent, when it is sent again, and what the client is told
-    exchange.py  one request to the leader and its response
-    leader.py    finds the leader, and sends an exchange over the Raft connection
+    relay.py    what is sent, when it is sent again, and what the client is told
+    leader.py   finds the leader, and sends one request to it
 """

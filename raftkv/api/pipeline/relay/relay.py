@@ -25,8 +25,15 @@ from random import Random
 from time import monotonic
 from typing import Final, cast
 
-from raftkv.api.pipeline.relay.exchange import Exchange
-from raftkv.api.pipeline.relay.leader import GiveUp, Leader, NoResponse, identity_of, unreachable, wait_unless
+from raftkv.api.pipeline.relay.leader import (
+    Exchange,
+    GiveUp,
+    Leader,
+    NoResponse,
+    identity_of,
+    unreachable,
+    wait_unless,
+)
 from raftkv.api.pipeline.request import Request, Streamed
 from raftkv.api.wire.body import TooLarge
 from raftkv.api.wire.parsing import body_too_large, value_too_large
