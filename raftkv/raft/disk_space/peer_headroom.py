@@ -75,7 +75,7 @@ class PeerHeadroom:
         reachable = {
             record.name
             for record in self._health.records
-            if record.stores or (record.responds and record.lacks_disk)
+            if record.is_storing or (record.responds and record.lacks_disk)
         }
         members = set(reachable).difference(headroom_by_peer)
         if is_majority(members, core.members.voters):

@@ -94,19 +94,19 @@ class MemberRecord:
         return self.unreached is not None
 
     @property
-    def stores(self) -> bool:
+    def is_storing(self) -> bool:
         """Whether it acknowledges entries, however late."""
         return self.responds and not self.stalled
 
     @property
     def is_dependable(self) -> bool:
         """Whether writes would continue without delay if each of them needed this member."""
-        return self.stores and self.behind_s is None and "stopping" not in self.unfit
+        return self.is_storing and self.behind_s is None and "stopping" not in self.unfit
 
     @property
     def limits_memory(self) -> bool:
         """Whether writes must fit into its memory; see `voter_with_least_memory`."""
-        return self.is_voter and self.stores
+        return self.is_voter and self.is_storing
 
     def is_full(self, data_bytes: int) -> bool:
         """Whether its memory is known to hold no more data than this."""
@@ -137,7 +137,7 @@ def quorum_of(records: Sequence[MemberRecord]) -> Quorum:
     """Counts the voters. The tolerance is a promise: writes continue, whichever that many of them fail."""
     voters = [record for record in records if record.is_voter]
     needed = majority(len(voters))
-    tolerance = sum(voter.stores for voter in voters) - needed
+    tolerance = sum(voter.is_storing for voter in voters) - needed
     if tolerance > 0:
         proven = [voter for voter in voters if accepts_data(voter) and not voter.awaits_report]
         tolerance = _failures_survived(proven, needed)

@@ -91,7 +91,7 @@ def judge(
     if not any(map(serves, members)):
         state, summary = "down", next((member.not_ready for member in members if member.not_ready), summary)
     elif quorum.tolerance < 0:
-        failed = [member.name for member in members if member.is_voter and not member.stores]
+        failed = [member.name for member in members if member.is_voter and not member.is_storing]
         needed = f"{quorum.quorum} of {len(quorum.voters)} needed"
         state, summary = "down", f"NO QUORUM: no entries are stored by {', '.join(failed)}; {needed}"
     return ClusterHealth(
