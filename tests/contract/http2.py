@@ -223,7 +223,3 @@ def dechunk(data: bytes) -> bytes:
         if not separator or not int(size, 16):
             return body
         body, data = body + data[: int(size, 16)], data[int(size, 16) + 2 :]
-
-
-def request_headers(method: str, path: str, *extra: tuple[str, str]) -> Headers:
-    return [(":method", method), (":scheme", "http"), (":authority", "test"), (":path", path), *extra]
