@@ -141,12 +141,12 @@ def test_a_node_that_skips_a_release_is_refused_and_both_ways_work(
         before = durable_state(cluster.node_dir(first))
 
         cluster.restart_on(TODAY, first)
-        refusal = wait_until(partial(logged, cluster, first, "too old"), "no refusal is logged")
+        refusal = wait_until(partial(logged, cluster, first, "refused_by_peer"), "no refusal is logged")
         for words in ("release 0.10.0 (protocol level 12)", "run 0.11.0 on every member", "stop all members"):
             assert words in refusal
         for name in others:
             cluster.write(name)
-        wait_until(lambda: cluster.get(first, "/readyz").status == 503)
+        wait_until(lambda: b"stop all members" in cluster.get(first, "/readyz").body, "/readyz has no advice")
         cluster.stop(first, HANG_S)
         assert durable_state(cluster.node_dir(first)) == before
 

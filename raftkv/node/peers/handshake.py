@@ -151,7 +151,10 @@ class Dialer:
     def _finish(self, reply: HelloReply, keys: _Keys) -> Event:
         self._received.expect_nothing_more()
         if reply.rejection is not None:
-            return Rejected(reply.hello, reply.rejection, by_peer=True)
+            # A release that is too old can't know the ways to upgrade to this one, so its reason is replaced.
+            is_too_old = reply.hello.protocol < self._hello.protocol_min
+            own = self._check_admission(reply.hello) if is_too_old else None
+            return Rejected(reply.hello, own or reply.rejection, by_peer=True)
         if reply.hello.name != self._hello.target:
             rejection: Rejection | None = Rejection(
                 "wrong_target",
