@@ -20,7 +20,6 @@ that is given to `Ports.run` runs on an executor thread, and its result returns 
     snapshots/              keeps the log short, and brings a follower that is far behind up to date
     health/                 what each member can do, which should lead, and whether the cluster is healthy
     disk_space/             how much disk space is left, and what a member does when it runs short
-
     engine.py               passes each input to these parts, and then does what has become possible
     engine_setup.py         the engine's settings, and the state from which it starts
     ports.py                the engine's interface to the node that runs it
