@@ -175,6 +175,9 @@ def test_health_is_reported_by_the_exit_code(nodes: LocalCluster) -> None:
         pass  # its connection to the leader has not ended yet
     assert (report["state"], report["reachable"], report["failures_tolerated"]) == ("degraded", 2, 0)
     assert any(first in problem for problem in report["problems"])
+    for command in ("status", "status -o json", "member list", "top --once", "usage"):
+        result = raftkv(nodes, *command.split(), through=leader)
+        assert result.returncode == 0, (command, result.stderr)
     nodes.pause(second)
     assert health(nodes, 2, "-q", through=leader).stdout == ""
     nodes.resume(second)
