@@ -7,6 +7,7 @@ recorded in its `error`.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -19,6 +20,7 @@ from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.client.responses import causes_of
 from raftkv.client.transport.requests import requests_of
 from raftkv.errors import without_credentials
+from raftkv.raft.protocol import PREVIOUS_RELEASE, WAYS_TO_UPGRADE
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.
@@ -36,6 +38,7 @@ class Node:
     offset_s: float = 0.0  # how far its clock is ahead of ours, give or take half of `latency_s`
     ready_error: str | None = None  # why a linearizable read failed; None if it succeeded or was not tried
     access_denied: bool = False  # `error` is a rejection of our token, so the node is in fact up
+    is_too_old: bool = False  # `error` says that its release is unsupported, so the node is in fact up
     readings: Readings | None = None  # its metrics, if they were requested
     earlier: Readings | None = None  # its metrics from a survey a few seconds before, if there was one
     is_in_other_cluster: bool = False  # It belongs to another cluster than the one that the survey is about.
@@ -58,7 +61,7 @@ class Node:
     @property
     def failure_label(self) -> str:
         """What a table shows instead of the role if the node gave no status."""
-        return "unauthorized" if self.access_denied else "unreachable"
+        return "unsupported" if self.is_too_old else "unauthorized" if self.access_denied else "unreachable"
 
     @property
     def serves(self) -> bool:
@@ -168,6 +171,9 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
     try:
         node.status = await client.status(node.endpoint, timeout_s=timeout_s)
         node.name = str(node.status["name"])
+        if _numbers_of(version := node.status["version"]) < _numbers_of(PREVIOUS_RELEASE):
+            reason = f"it runs raftkv {version}, so use the command of that release. {WAYS_TO_UPGRADE}"
+            return replace(node, error=reason, is_too_old=True)
         node.latency_s = time.monotonic() - started_at
         node.offset_s = node.status["time"] - (started_wall + node.latency_s / 2)
         if metrics:
@@ -183,3 +189,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
         except ClientError as error:
             node.ready_error = str(error)
     return node
+
+
+def _numbers_of(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]

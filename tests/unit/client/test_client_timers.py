@@ -16,6 +16,7 @@ from raftkv.client import Client, LockHeld, LockLost, QueueEmpty, Unavailable, c
 from raftkv.client.responses import Response, deadline_exceeded
 from raftkv.client.transport.connections import Connections
 from raftkv.net.resolver import Resolver
+from raftkv.raft.protocol import PREVIOUS_RELEASE
 from raftkv.system.clock import now_s
 from tests.unit.client.virtual import NEVER_S, virtual_runner
 from tests.unit.fake_node import FakeNode, problem
@@ -35,7 +36,8 @@ class Cluster:
         if link is not None:
             link.established = True
         await asyncio.sleep(self.read_s if method == "GET" else self.write_s)
-        body = {"id": "1", "token": 1, "deleted": 0, "revision": 1, "items": [], "name": "n1"}
+        body = {"id": "1", "token": 1, "deleted": 0, "revision": 1, "items": []}
+        body |= {"name": "n1", "version": PREVIOUS_RELEASE, "time": 0}
         body |= {"job": None, "dead_letters": [], "waiters": 0, "ttl_ms": 1}
         return Response(200, {}, json.dumps(body).encode())
 
