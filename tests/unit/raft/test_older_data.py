@@ -9,6 +9,7 @@ from raftkv.levels import FIRST_LEVEL, LEVEL_MIN
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import COMMANDS, MEMBERSHIP, AppendEntries
 from raftkv.raft.requests.first_commands import FirstCommands
+from raftkv.raft.snapshots.compaction import SnapshotSchedule
 from tests.support.seeds import sample
 from tests.unit.raft.bench import NAMES, Trio, applied
 
@@ -37,6 +38,21 @@ def test_two_of_three_members_reach_the_level_and_rules_of_a_new_cluster(level):
     expected = rules(Trio().elect().engine.machine)
     for node in trio.nodes.values():
         assert (node.engine.why_behind(), rules(node.engine.machine)) == ("", expected)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("level", "snapshots"), [(LEVEL_MIN - 1, 0), (LEVEL_MIN, 1)])
+def test_a_rejected_member_writes_no_snapshot_so_that_it_can_be_rolled_back(monkeypatch, level, snapshots):
+    monkeypatch.setattr(FirstCommands, "append", lambda self: None)
+    trio = Trio(level=level)
+    member = trio.follower_of(trio.elect())
+    trio.wait(0.1)
+    trio.cut = {member.name}
+    trio.wait(10)
+    assert member.engine.core.leader is None
+    monkeypatch.setattr(SnapshotSchedule, "poll_idle", lambda *_: True)
+    trio.wait(0.1)
+    assert member.engine.compaction.snapshots_taken == snapshots
 
 
 def test_a_cluster_at_the_level_logs_no_membership():
