@@ -50,6 +50,7 @@ from raftkv.node.restore import (
     require_empty,
     restore,
 )
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.restore import restore_plan
 from raftkv.restore.etcd_snapshot import read_snapshot, snapshot_path
 from raftkv.restore.locations import store_url
@@ -281,12 +282,12 @@ class _Restore:
 
 
 def _id_for_state(shared_id: str, recovered: Recovered) -> str:
-    """Derives the cluster's id from the chosen one and from the state.
+    """Derives the cluster's id from the chosen one, the state and the protocol level.
 
     A snapshot file can't hold a restore plan, so nothing ensures that all machines restore the same file.
-    With this id, members that were restored from different files reject each other.
+    With this id, members that were restored from different files, or at different levels, reject each other.
     """
-    return hashlib.sha256(shared_id.encode() + recovered.machine.state_hash).hexdigest()[:32]
+    return hashlib.sha256(f"{shared_id} {PROTOCOL}".encode() + recovered.machine.state_hash).hexdigest()[:32]
 
 
 def _check_ports_differ_from_original(recovered: Recovered, new: NewCluster) -> None:

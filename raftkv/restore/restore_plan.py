@@ -132,6 +132,10 @@ def read_plan(
         raise BadRequest(
             f"pass --copy on every machine that restores cluster {membership.cluster}, or on none"
         )
+    if plan.membership.level != membership.level:
+        raise BadRequest(
+            f"cluster {membership.cluster} is being restored with another release: use the same everywhere"
+        )
     for label, planned, requested in (
         ("members", plan.membership, membership),
         ("state", plan.asked, target),

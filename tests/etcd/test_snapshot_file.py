@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import os
 import random
+import shutil
 import struct
 from collections import defaultdict
 from types import SimpleNamespace
@@ -27,6 +28,7 @@ from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put, Transaction
 from raftkv.kv.tokens import User
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.node.peers.identity import load_or_create
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.server.main import serve
 from raftkv.system.etcd_directory import reject_unrestored
 from tests.etcd.peers import Caller, real_etcd
@@ -180,7 +182,8 @@ def test_restore_names_what_is_wrong_with_a_file(tmp_path, content, options, exi
     assert not (tmp_path / "data").exists()
 
 
-def test_members_restored_from_different_files_are_different_clusters(tmp_path):
+@pytest.mark.interpreted
+def test_members_restored_from_different_files_or_levels_are_different_clusters(tmp_path, monkeypatch):
     def cluster_id(name, value):
         (tmp_path / "db").write_bytes(saved(machine_of([Put(b"key", value)])))
         members = [f"--member=n{n}=h{n}:1,http://h{n}:2" for n in (1, 2, 3)]
@@ -196,7 +199,11 @@ def test_members_restored_from_different_files_are_different_clusters(tmp_path):
         result = CliRunner().invoke(cli, [*args, "--only", name, "--new-cluster-id", "ab" * 16])
         return result.output.split(": cluster ")[1].split()[0]
 
-    assert cluster_id("n1", b"same") == cluster_id("n2", b"same") != cluster_id("n3", b"other")
+    first = cluster_id("n1", b"same")
+    assert first == cluster_id("n2", b"same") != cluster_id("n3", b"other")
+    shutil.rmtree(tmp_path / "n3")
+    monkeypatch.setattr("raftkv.restore.restore.PROTOCOL", PROTOCOL + 1)
+    assert cluster_id("n3", b"same") != first
 
 
 async def contents(port):

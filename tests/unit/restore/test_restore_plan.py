@@ -14,6 +14,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
 from raftkv.backup.reading.recovery import Target
 from raftkv.errors import BadRequest, MemberExists, StoreUnavailable
+from raftkv.levels import WITH_QUOTAS
 from raftkv.model import Member
 from raftkv.node import restore
 from raftkv.node.peers.identity import UNFINISHED, load_or_create
@@ -131,6 +132,15 @@ def test_different_members_or_state_under_the_same_id_are_rejected(source: Sourc
         restore_one(source, "n2", tmp_path / "n2", Target(to_revision=3))
     with pytest.raises(BadRequest, match="different members"):
         restore_one(source, "n2", tmp_path / "n2", members=MEMBERS[:2])
+
+
+@pytest.mark.interpreted
+def test_another_release_cannot_continue_a_restore(source: Source, tmp_path: Path, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.node.restore.PROTOCOL", WITH_QUOTAS)
+        restore_one(source, "n1", tmp_path / "n1")
+    with pytest.raises(BadRequest, match="another release"):
+        restore_one(source, "n2", tmp_path / "n2")
 
 
 def test_a_restored_cluster_never_gets_the_id_of_an_old_one(source: Source, tmp_path: Path) -> None:
