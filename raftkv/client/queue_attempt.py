@@ -62,6 +62,7 @@ class JobAttempt:
         self._random = random
         self._outcome = _Outcome.NOT_STARTED
         self._reason = ""
+        self.refusal: JobNotStarted | None = None  # what the handler has raised, if it can't run any job
         self._report = _Report.PENDING
         lease.hold()
 
@@ -76,7 +77,7 @@ class JobAttempt:
         if failure is None:
             self._outcome = _Outcome.SUCCEEDED
         elif isinstance(failure, JobNotStarted):
-            self._outcome = _Outcome.NOT_STARTED
+            self.refusal, self._outcome = failure, _Outcome.NOT_STARTED
         else:
             self._reason, self._outcome = reason_of(failure), _Outcome.FAILED
 

@@ -39,9 +39,8 @@ def run_on_this_thread(attempt: JobAttempt, handle: Callable[[], object], report
         check_has_run(handle())
     except JOB_FAILURES as error:
         attempt.finish(error)
-        if isinstance(error, JobNotStarted):
-            raise
-        report(attempt, error)
+        if attempt.refusal is None:
+            report(attempt, error)
     else:
         attempt.finish(None)
 
@@ -92,9 +91,8 @@ async def run_in_task(attempt: JobAttempt, handle: Callable[[], object]) -> None
         raise cancellation
     if failure is not None:
         attempt.finish(failure)
-        if isinstance(failure, JobNotStarted):
-            raise failure
-        await _log_failure_in_turn(attempt, failure)
+        if attempt.refusal is None:
+            await _log_failure_in_turn(attempt, failure)
 
 
 class _TaskEnd(asyncio.Future[None]):
