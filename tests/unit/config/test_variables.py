@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,8 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from raftkv.config.load import load
-from raftkv.config.variables import unknown_variable_warnings
-from raftkv.embedded import Node
+from raftkv.config.variables import REMOVED, unknown_variable_warnings
+from raftkv.embedded.settings import load_settings
 from raftkv.errors import ConfigError
 from tests.releases.history import LATEST
 
@@ -77,3 +78,9 @@ def test_a_removed_retention_setting_in_the_file_names_its_replacement(name: str
     (tmp_path / "raftkv.toml").write_text(f"{name} = 1000\n")
     with pytest.raises(ConfigError, match=f"{name} is no longer supported.*--backup-window"):
         load(FLAGS, SECRET, config_file=tmp_path / "raftkv.toml")
+
+
+@pytest.mark.parametrize("name", REMOVED)
+def test_a_removed_keyword_is_not_taken_for_a_typo(name: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name} is no longer supported. Remove it"):
+        load_settings({name: 1}, {}, None, ExitStack())

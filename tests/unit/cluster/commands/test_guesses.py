@@ -50,6 +50,8 @@ def test_advice_names_only_listed_commands_and_their_options():
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
+        ("backup create --store-id x", "backup create-store"),
+        ("snapshot prune --age-seconds 5", "--backup-window"),
         ("put stock -1", "-- -1"),
         ("kv incr stock -30", "-- -30"),
         ("get app/ --prefix", "--prefix app/"),
