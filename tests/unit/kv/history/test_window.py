@@ -9,6 +9,7 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import astuple
 
 from raftkv.errors import Compacted
 from raftkv.kv.history import history as history_module
@@ -17,6 +18,7 @@ from raftkv.kv.history.past import Past
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Adopt,
+    BeginTerm,
     Command,
     Compact,
     Delete,
@@ -253,7 +255,7 @@ def test_no_revision_or_token_is_reused_after_a_restore() -> None:
     A watch can resume from before the backup, but not from an undone revision.
     """
     backup = Machine()
-    run(backup, KEEP, Adopt("old", KEEP.time_ms), Put(b"a", b"1"), Put(b"a", b"2"))
+    run(backup, BeginTerm(*astuple(KEEP)), Adopt("old", KEEP.time_ms), Put(b"a", b"1"), Put(b"a", b"2"))
     issued = set(range(1, 100))  # the old cluster kept writing
     for day in (1, 2):
         machine = reloaded(backup)
