@@ -4,8 +4,8 @@ A node that was killed by a signal, or exited with 0, is restarted up to RESTART
 exits with an error would only fail again, so it stays down. SIGCONT gives such nodes another try. A second
 `raftkv up --detach` sends it.
 
-On a terminal and with --detach, the output is brief. Scripts parse what a foreground `up` writes to a pipe or
-a file, so that output reports every step, and its wording must never change.
+On a terminal and with --detach, the output is brief. In a pipe or a file, which scripts read, a foreground
+`up` reports every step.
 """
 
 from __future__ import annotations
