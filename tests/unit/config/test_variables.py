@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from cluster.cli import cli
 from raftkv.config.load import load
 from raftkv.config.variables import REMOVED, unknown_variable_warnings
+from raftkv.embedded import Node
 from raftkv.embedded.settings import load_settings
 from raftkv.errors import ConfigError
 from tests.releases.history import LATEST
