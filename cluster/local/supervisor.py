@@ -3,9 +3,6 @@
 A node that was killed by a signal, or exited with 0, is restarted up to RESTARTS_MAX times in a row. One that
 exits with an error would only fail again, so it stays down. SIGCONT gives such nodes another try. A second
 `raftkv up --detach` sends it.
-
-On a terminal and with --detach, the output is brief. In a pipe or a file, which scripts read, a foreground
-`up` reports every step.
 """
 
 from __future__ import annotations
@@ -31,6 +28,7 @@ from cluster.local.background import STOP_SIGNALS, Caller, redirect_output
 from cluster.local.data_directory import command_for
 from cluster.local.nodes import NO_RESPONSE, READY_TIMEOUT_SECONDS, LocalCluster, leader_among
 from cluster.local.notices import BackupNotices
+from raftkv.system.phrases import counted
 
 POLL_SECONDS = 0.5
 START_POLL_SECONDS = 0.1  # Polling is faster while the caller of --detach waits.
@@ -41,7 +39,7 @@ STEADY_SECONDS = 60.0
 BACKUP_START_SECONDS = 15.0  # how long a shutdown waits for the first backup
 
 SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
-STUCK_SECONDS = 15.0  # Brief output says what a node waits for only after this long.
+STUCK_SECONDS = 15.0  # What a node waits for is reported only after this long.
 _SILENT = "it does not respond yet"
 
 
@@ -68,19 +66,11 @@ class NodeSupervisor:
     """
 
     def __init__(
-        self,
-        cluster: LocalCluster,
-        *,
-        values_in_store: bool = False,
-        brief: bool = False,
-        caller: Caller | None = None,
+        self, cluster: LocalCluster, *, values_in_store: bool = False, caller: Caller | None = None
     ) -> None:
         self._cluster = cluster
-        self._brief = brief
         self._caller = caller
-        self._announcer = Announcer(
-            cluster, values_in_store=values_in_store, brief=brief, detached=caller is not None
-        )
+        self._announcer = Announcer(cluster, values_in_store=values_in_store, detached=caller is not None)
         self._stop = threading.Event()
         self._interrupts = 0  # The first Ctrl-C stops the nodes in order, and the second kills them.
         self._nodes = {name: _NodeState() for name in cluster.names}
@@ -95,7 +85,7 @@ class NodeSupervisor:
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
         signal.signal(signal.SIGCONT, self._retry_failed_nodes)
-        self._announcer.print_nodes()
+        _print(f"Starting {counted(len(self._nodes), 'node')} in {self._cluster.data_dir} ...")
         for name in self._cluster.names:
             self._start(name)
         try:
@@ -195,11 +185,11 @@ class NodeSupervisor:
             delay = RESTART_DELAYS_SECONDS[min(node.crashes, len(RESTART_DELAYS_SECONDS)) - 1]
             node.phase, node.restart_at = _Phase.BACKING_OFF, now + delay
             # It was stopped from outside, so its log shows no cause.
-            if self._brief and code in (0, -signal.SIGKILL):
+            if code in (0, -signal.SIGKILL):
                 report(f"{name} was {cause_of(code) if code else 'stopped'}, and restarts in {delay:g} s")
                 return
             report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
-        for line in self._cluster.last_log_lines(name, count=8, only_last_run=self._brief):
+        for line in self._cluster.last_log_lines(name, count=8, only_last_run=True):
             _print(f"    {line}")
 
     def _wait_for_first_backup(self) -> None:
@@ -213,7 +203,7 @@ class NodeSupervisor:
 
     def _stop_in_order(self) -> None:
         order = self._cluster.stopping_order()
-        hint = "" if self._brief and not self._interrupts else " (Ctrl-C again kills them)"
+        hint = " (Ctrl-C again kills them)" if self._interrupts else ""
         report(f"stopping {', '.join(filter(self._cluster.alive, order))}{hint}")
         for name in order:
             if self._cluster.alive(name):
@@ -255,15 +245,9 @@ class Announcer:
     """
 
     def __init__(
-        self,
-        cluster: LocalCluster,
-        *,
-        values_in_store: bool = False,
-        brief: bool = False,
-        detached: bool = False,
+        self, cluster: LocalCluster, *, values_in_store: bool = False, detached: bool = False
     ) -> None:
         self._cluster = cluster
-        self._brief = brief
         self._detached = detached
         self._values_in_store = values_in_store
         self._notices = BackupNotices(cluster.data_dir)
@@ -291,19 +275,6 @@ class Announcer:
     def close(self) -> None:
         self._leader_pid.unlink(missing_ok=True)  # Another process may get that id.
 
-    def print_nodes(self) -> None:
-        cluster = self._cluster
-        if self._brief:
-            count = len(cluster.names)
-            _print(f"Starting {count} node{'s' if count > 1 else ''} in {cluster.data_dir} ...")
-            return
-        _print(f"raftkv: {len(cluster.names)} node(s) in {cluster.data_dir}")
-        for name in cluster.names:
-            _print(
-                f"  {name}  {cluster.api_url(name)}  raft {cluster.raft_address(name)}"
-                f"  log {cluster.log_path(name)}"
-            )
-
     def report_changes(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
         """`statuses` has each node's /v1/status, or None if it did not respond."""
         leader = leader_among(statuses)
@@ -318,7 +289,7 @@ class Announcer:
 
     def _report_leader(self, leader: str | None, term: int) -> None:
         self._leader, self._term = leader, term
-        if self.has_been_ready or not self._brief:
+        if self.has_been_ready:
             report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
         pid = self._cluster.pid(leader) if leader else None
         with contextlib.suppress(FileNotFoundError):  # The directory was moved or deleted.
@@ -345,7 +316,7 @@ class Announcer:
             if not self.has_been_ready:
                 self._notices.show("backups_stopped")
             report(f"ready: {ready} of {ready} nodes")
-            if not (self._brief and self.has_been_ready):
+            if not self.has_been_ready:
                 self.print_usage()
             self.has_been_ready = True
 
@@ -366,13 +337,13 @@ class Announcer:
         return bool(step)
 
     def _report_wait(self, name: str, reason: str) -> None:
-        if self._brief and time.monotonic() - self._unready_since < STUCK_SECONDS:
+        if time.monotonic() - self._unready_since < STUCK_SECONDS:
             return
         if reason == _SILENT and time.monotonic() - self._started_at[name] < SILENCE_SECONDS:
             return
         cause = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
         if cause != self._waits_for.get(name):
-            report(f"{name} {'is not ready yet' if self._brief else 'waits'}: {reason}")
+            report(f"{name} is not ready yet: {reason}")
         self._waits_for[name] = cause
 
     def _why_not_ready(self, name: str) -> str | None:
@@ -406,22 +377,21 @@ class Announcer:
             # builtin, so it starts no process.
             token = _quoted(self._cluster.token_path)
             curl += f' --location-trusted -H @<(echo "Authorization: Bearer $(cat {token})")'
-        _print("  to point commands and clients at this cluster:" if self._brief else "  in another shell:")
+        _print("  to point commands and clients at this cluster:")
         _print(f"    export {' '.join(self._environment())}")
-        _print("  to write and read a key, on any node:" if self._brief else "  or, on any node:")
+        _print("  to write and read a key, on any node:")
         # The two requests go to different nodes, if there are several.
         _print(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")
         _print(f"    {curl} {urls[2 % len(urls)]}/v1/kv/hello")
         if len(urls) > 2:
             _print("  to see a failover, kill the leader; it is restarted:")
             _print(f"    kill -9 $(cat {_quoted(self._leader_pid)})")
-        if self._brief:
-            _print("  to stop it:" if self._detached else "  to stop it, press Ctrl-C, or in another shell:")
-            _print(f"    {command_for('down', self._cluster.data_dir)}")
+        _print("  to stop it:" if self._detached else "  to stop it, press Ctrl-C, or in another shell:")
+        _print(f"    {command_for('down', self._cluster.data_dir)}")
         reference = f"and the API reference at {urls[0]}/docs"
         if self._cluster.auth:  # /docs then needs a token, which a link can't carry.
             reference = f"(sign in with the token in {token}, and choose API for the reference)"
-        _print(f"The console is at {urls[0]}/ {reference}", err=not self._brief)
+        _print(f"The console is at {urls[0]}/ {reference}")
 
 
 def _describe_response(code: int, body: bytes) -> str:
@@ -439,10 +409,10 @@ def report(text: str) -> None:
     _print(f"{time.strftime('%H:%M:%S')}  {text}")
 
 
-def _print(line: str, *, err: bool = False) -> None:
+def _print(line: str) -> None:
     """A closed terminal or pipe must not end the supervisor, because that would kill the nodes."""
     try:
-        click.echo(line, err=err)
+        click.echo(line)
     except OSError:
         redirect_output(Path(os.devnull))
 

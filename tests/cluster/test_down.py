@@ -44,7 +44,7 @@ def test_life_of_a_detached_cluster(port: int, has_proc: bool, monkeypatch: pyte
     printed = detach("--snapshots", "backup")
     assert is_ready(port)
     assert printed.endswith(f"http://127.0.0.1:{port}/docs\n")
-    assert "waits" not in printed
+    assert "not ready" not in printed
 
     node = pid_of(port)
     assert "already running" in detach("--snapshots", "backup")

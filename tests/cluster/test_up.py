@@ -69,7 +69,7 @@ def test_cluster_serves_survives_a_kill_and_keeps_its_data(tmp_path: Path) -> No
         wait_until(
             lambda: '"revision"' in curl_or_nothing("-L", "-X", "PUT", "-d", "again", f"{urls[2]}/v1/kv/k")
         )
-        up.wait_printed(r"n1 DIED \(killed by SIGKILL\)", after=before)
+        up.wait_printed("n1 was killed by SIGKILL", after=before)
         up.wait_printed("n1 restarted", after=before)
         up.wait_printed("ready: 3 of 3 nodes", after=before)
         assert pid_of(base) != victim
@@ -198,7 +198,8 @@ def test_an_automatic_restore_is_reported_in_steps_unless_it_is_blocked(
         assert printed_after("n1", "auto_restore_checking") == "looking for a backup to restore"
         assert printed_after("n1", "auto_restore_progress") == "restoring the backup on n1, n2"
         assert printed_after("n1", "auto_restored") == "restoring the backup on n2"
-        assert "n2 waits" in printed_after("n2", "auto_restore_blocked")
+        patched.setattr("cluster.local.supervisor.STUCK_SECONDS", 0)
+        assert "n2 is not ready yet" in printed_after("n2", "auto_restore_blocked")
 
 
 def test_missing_admin_token_is_requested(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -267,7 +267,7 @@ def _report_running(options: _UpOptions) -> None:
         if not options.check_only:
             _warn_of_other_cluster(running)
             click.echo(f"The cluster in {options.data_dir} is already running, and all its nodes are ready.")
-            Announcer(running, brief=True, detached=True).print_usage()
+            Announcer(running, detached=True).print_usage()
             if options.after_stop:
                 warn(
                     "this cluster was started without Ceph, so `raftkv down` will not stop Ceph. Stop it "
@@ -364,10 +364,7 @@ def _run_cluster(
         if settings.tls:
             _renew_certificates(local.tls_dir)
         _warn_of_other_cluster(local)
-        brief = options.detach or sys.stdout.isatty()
-        supervisor = NodeSupervisor(
-            local, values_in_store=options.values_in_store, brief=brief, caller=caller
-        )
+        supervisor = NodeSupervisor(local, values_in_store=options.values_in_store, caller=caller)
         code = supervisor.run(on_ready=on_ready)
         notices.show("backup_incomplete")
     return code
