@@ -86,7 +86,9 @@ def judge(
 ) -> ClusterHealth:
     quorum = quorum_of(members)
     tolerated = max(0, quorum.tolerance)
-    summary = _describe_quorum(quorum.reachable, len(quorum.voters), leader, term, tolerated)
+    led = f"{leader} leads in term {term}" if leader else "no leader"
+    tolerance = f"tolerates {counted(tolerated, 'failure')}" if tolerated else "the next failure stops it"
+    summary = f"{quorum.reachable} of {len(quorum.voters)} voters respond, {led}, {tolerance}"
     state: State = "degraded" if problems else "healthy"
     if not any(map(serves, members)):
         state, summary = "down", next((member.not_ready for member in members if member.not_ready), summary)
@@ -105,12 +107,6 @@ def judge(
         reachable=quorum.reachable,
         failures_tolerated=0 if state == "down" else tolerated,
     )
-
-
-def _describe_quorum(reachable: int, voters: int, leader: str | None, term: int, tolerated: int) -> str:
-    led = f"{leader} leads in term {term}" if leader else "no leader"
-    tolerance = f"tolerates {counted(tolerated, 'failure')}" if tolerated else "the next failure stops it"
-    return f"{reachable} of {voters} voters respond, {led}, {tolerance}"
 
 
 def serves(member: MemberRecord) -> bool:
