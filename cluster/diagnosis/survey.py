@@ -171,7 +171,8 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
     try:
         node.status = await client.status(node.endpoint, timeout_s=timeout_s)
         node.name = str(node.status["name"])
-        if _numbers_of(version := node.status["version"]) < _numbers_of(PREVIOUS_RELEASE):
+        version = node.status["version"]  # It is 0.0.0 if the package is not installed, as in a frozen app.
+        if [0, 0, 0] < _numbers_of(version) < _numbers_of(PREVIOUS_RELEASE):
             reason = f"it runs raftkv {version}, so use the command of that release. {WAYS_TO_UPGRADE}"
             return replace(node, error=reason, is_too_old=True)
         node.latency_s = time.monotonic() - started_at

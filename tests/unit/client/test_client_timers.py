@@ -16,7 +16,6 @@ from raftkv.client import Client, LockHeld, LockLost, QueueEmpty, Unavailable, c
 from raftkv.client.responses import Response, deadline_exceeded
 from raftkv.client.transport.connections import Connections
 from raftkv.net.resolver import Resolver
-from raftkv.raft.protocol import PREVIOUS_RELEASE
 from raftkv.system.clock import now_s
 from tests.unit.client.virtual import NEVER_S, virtual_runner
 from tests.unit.fake_node import FakeNode, problem
@@ -37,7 +36,7 @@ class Cluster:
             link.established = True
         await asyncio.sleep(self.read_s if method == "GET" else self.write_s)
         body = {"id": "1", "token": 1, "deleted": 0, "revision": 1, "items": []}
-        body |= {"name": "n1", "version": PREVIOUS_RELEASE, "time": 0}
+        body |= {"name": "n1", "version": "0.0.0", "time": 0}
         body |= {"job": None, "dead_letters": [], "waiters": 0, "ttl_ms": 1}
         return Response(200, {}, json.dumps(body).encode())
 
@@ -148,7 +147,8 @@ def test_a_slow_lookup_does_not_count_against_a_surveyed_node(runner, cluster, m
 
     cluster.read_s = NEVER_S
     monkeypatch.setattr(Resolver, "learn", learn)
-    assert runner.run(survey()).name == "n1"
+    node = runner.run(survey())
+    assert (node.name, node.error) == ("n1", "")
 
 
 async def test_a_lease_that_expires_during_the_last_wait_ends_in_lock_held() -> None:
