@@ -147,10 +147,12 @@ def test_a_node_that_skips_a_release_is_refused_and_both_ways_work(
         for name in others:
             cluster.write(name)
         wait_until(lambda: b"stop all members" in cluster.get(first, "/readyz").body, "/readyz has no advice")
-        for command, exit_code in (("status", 5), ("doctor", 1), ("cluster health", 2), ("member list", 5)):
+        for command, exit_code in (("status", 5), ("doctor", 1), ("cluster health", 2)):
             result = CliRunner().invoke(cli, [*command.split(), "--endpoints", cluster.api_url(others[0])])
             assert (result.exit_code, type(result.exception)) == (exit_code, SystemExit), command
             assert "it runs raftkv 0.10.0" in result.output, command
+        listed = raftkv("member", "list", "--endpoints", ",".join(cluster.api_urls()))  # for install.sh
+        assert [line.split("\t")[0] for line in listed.splitlines()[1:]] == list(cluster.names)
         cluster.stop(first, HANG_S)
         assert durable_state(cluster.node_dir(first)) == before
 

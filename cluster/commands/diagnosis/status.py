@@ -118,7 +118,7 @@ def _placement(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def _round_trips(nodes: Sequence[Node]) -> str:
-    peers = next((node.status["peers"] for node in nodes if node.status.get("role") == "leader"), ())
+    peers = next((n.status["peers"] for n in nodes if n.responded and n.status["role"] == "leader"), ())
     measured = [peer for peer in peers if peer["round_trip_ms"] is not None]
     return ", ".join(f"{peer['name']} {peer['round_trip_ms']:.1f} ms" for peer in measured)
 
