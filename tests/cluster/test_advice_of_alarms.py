@@ -56,7 +56,7 @@ def test_a_member_with_other_data_is_found_and_replaced(tmp_path: Path, leader: 
         for name in cluster.names:
             machine = Machine()
             machine.apply(9, 1, Put(b"a", b"wrong" if name == "n2" else b"right"))
-            state = Recovered(machine, 1, "ad" * 16, None, 0, 0, 0, Target())
+            state = Recovered(machine, 1, "50" * 16, None, 0, 0, 0, Target())
             restore(state, {name: cluster.node_dir(name)}, cluster.members(), cluster="ad" * 16)
         cluster.start_all()
         cluster.wait_ready()

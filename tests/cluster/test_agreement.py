@@ -19,7 +19,7 @@ CLUSTER = "ad" * 16
 def state_with(value: bytes) -> Recovered:
     machine = Machine()
     machine.apply(9, 1, Put(b"a", value))
-    return Recovered(machine, 1, CLUSTER, None, 0, 0, 0, Target())
+    return Recovered(machine, 1, "50" * 16, None, 0, 0, 0, Target())
 
 
 def test_diverged_member_is_reported_in_status_metrics_and_log(tmp_path: Path) -> None:
