@@ -77,7 +77,6 @@ class Simulation:
         self.dead_machines = set()
         self.helpers_max = math.inf  # a quota
         self.shortages = {}  # by pod
-        self.reports_verdicts = True
         self.backs_up = self.takes_writes = self.may_bootstrap = self.may_retain = self.is_store_readable = (
             True
         )
@@ -221,7 +220,7 @@ class Simulation:
             return Volume(pod=call.pod, state="damaged" if data.is_damaged else "empty", is_held=disk.is_held)
         state = "leaderless" if call.pod in self.running else "stopped"
         serving, verdict = self.serving().get(cluster, ()), None
-        if call.pod in serving and self.reports_verdicts:
+        if call.pod in serving:
             leads = call.pod == min(serving)
             verdict = Verdict(
                 is_leader=leads,

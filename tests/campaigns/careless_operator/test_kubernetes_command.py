@@ -352,10 +352,9 @@ def rolled_back(*, takes_writes):
     return world
 
 
-@pytest.mark.parametrize(("takes_writes", "reports_verdicts"), [(True, True), (False, False)])
-def test_the_advice_restores_the_backup_after_a_rollback(monkeypatch, takes_writes, reports_verdicts):
+@pytest.mark.parametrize("takes_writes", [True, False])
+def test_the_advice_restores_the_backup_after_a_rollback(monkeypatch, takes_writes):
     world = rolled_back(takes_writes=takes_writes)
-    world.reports_verdicts = reports_verdicts
     follow_advice(world, monkeypatch, "To restore")
     check_recovered(world)
 
