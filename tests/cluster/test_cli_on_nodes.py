@@ -252,7 +252,7 @@ def test_interrupted_import_reports_lines_written(nodes: LocalCluster, client: S
     importing.send_signal(signal.SIGINT)
     _, output = importing.communicate(timeout=60)
     assert importing.returncode == 1
-    assert re.search(b"failed after [01] lines were written: interrupted", output), output
+    assert re.search(b"failed after (0 lines were|1 line was) written: interrupted", output), output
 
 
 def test_lock_is_released_when_its_process_is_terminated(nodes: LocalCluster, client: SyncClient) -> None:

@@ -59,7 +59,7 @@ def plot(*words: str) -> Callable[[Shape], bool]:
 
 
 ONLY_RESPONSES_COUNT = (
-    Edit(records.MemberRecord, "stores", " and not self.stalled", ""),
+    Edit(records.MemberRecord, "is_storing", " and not self.stalled", ""),
     Edit(records.MemberRecord, "is_dependable", " and self.behind_s is None", ""),
     Edit(monitor.HealthMonitor, "_record", 'lacks_disk="no_room" in', 'lacks_disk="" in'),
 )
