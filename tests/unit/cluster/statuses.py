@@ -6,6 +6,7 @@ from typing import Any
 
 from cluster.diagnosis.survey import Node
 from raftkv.raft.health.records import shared_settings
+from raftkv.raft.protocol import PREVIOUS_RELEASE
 
 
 def peers(*reachable: bool) -> list[dict[str, Any]]:
@@ -53,6 +54,7 @@ def node(number: int, *, leads: bool = False, ready: bool = True, **fields: Any)
         "other_clusters": [],
         "expired_predecessors": [],
         **dict.fromkeys(("archive", "disk_key", "mirror", "restored", "scrub", "values")),
+        "version": PREVIOUS_RELEASE,
         "time": 0.0,
     }
     status |= fields
