@@ -49,6 +49,7 @@ async def test_a_file_is_sent_again_only_if_it_changed(http: Http, encoding: dic
         b"",
         first.headers["etag"],
     )
+    assert first.headers["cache-control"] == revalidated.headers["cache-control"] == "no-cache"
 
 
 @pytest.mark.parametrize(

@@ -40,11 +40,14 @@ async def test_a_value_round_trips_with_its_content_type(http: Http, name: str) 
     assert all(header in response.headers for header in RESPONSE_HEADERS)
 
 
-async def test_reads_are_not_cacheable_by_proxies(http: Http, name: str) -> None:
+async def test_no_browser_or_proxy_may_store_a_read(http: Http, name: str) -> None:
     """Without this header a proxy may cache even a list or a 404 (RFC 9111 §4.2.2)."""
     await http("PUT", path(name), b"1")
     for target in (path(name), path(name) + "?format=json", path(name) + "/none", f"/v1/kv?prefix={name}"):
-        assert (await http("GET", target)).headers["cache-control"] == "no-cache"
+        assert (await http("GET", target)).headers["cache-control"] == "no-store"
+    conditional = [("If-None-Match", (await http("GET", path(name))).headers["etag"])]
+    unchanged = await http("GET", path(name), None, conditional)
+    assert (unchanged.status, unchanged.headers["cache-control"]) == (304, "no-store")
 
 
 async def test_a_second_put_replaces_the_value_and_increments_the_version(http: Http, name: str) -> None:

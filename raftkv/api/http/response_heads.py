@@ -6,7 +6,7 @@ import time
 from email.utils import formatdate
 
 from raftkv.api.pipeline.request import Request
-from raftkv.api.wire.responses import STATUS_LINES, Response
+from raftkv.api.wire.responses import STATUS_LINES, Response, StaticFile
 from raftkv.service.kv_service import KVService
 
 REVISION = "Raftkv-Revision"
@@ -33,13 +33,17 @@ class ResponseHeads:
             predecessors = f"Raftkv-Predecessors: {ids}\r\n" if ids else ""
             self._common = (
                 f"Date: {formatdate(second, usegmt=True)}\r\n"
-                "Cache-Control: no-cache\r\n"  # otherwise a proxy may serve a stale read
+                # Revalidating is not enough. An ETag stays the same while `expires_in_ms` runs down, and
+                # another cluster at the same URL uses the same ETags.
+                "Cache-Control: no-store\r\n"
                 "Raftkv-Multiplex: 1\r\n"
                 f"Raftkv-Served-By: {self._name}\r\n"
                 f"{predecessors}{leader}Raftkv-Term: {leadership.term}\r\n"
             )
         if response.status == 307 and (url := request.published_url(leadership.leader or "")):
             return self._common.replace(f"Leader: {leadership.leader_url}\r", f"Leader: {url}\r")
+        if type(response) is StaticFile:
+            return self._common.replace("Cache-Control: no-store", "Cache-Control: no-cache")
         return self._common
 
     def own(self, request: Request, response: Response) -> str:

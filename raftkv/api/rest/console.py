@@ -13,7 +13,7 @@ from raftkv.api.pipeline.request import Request, no_body, path_parameter
 from raftkv.api.wire.headers import accepts_gzip
 from raftkv.api.wire.parsing import quoted
 from raftkv.api.wire.problems import NoSuchRoute
-from raftkv.api.wire.responses import Response
+from raftkv.api.wire.responses import Response, StaticFile
 
 PAGE = "index.html"
 TYPES = {
@@ -92,9 +92,9 @@ async def _respond(request: Request, name: str) -> Response:
         ("Referrer-Policy", "no-referrer"),
     )
     if tag in request.headers.get("If-None-Match", ""):
-        return Response(304, headers=headers)
+        return StaticFile(304, headers=headers)
     encoding = (("Content-Encoding", "gzip"),) if gzipped else ()
-    return Response(200, body, TYPES[name.rpartition(".")[2]], headers + encoding)
+    return StaticFile(200, body, TYPES[name.rpartition(".")[2]], headers + encoding)
 
 
 @cache

@@ -59,6 +59,12 @@ class Response:
         self.fields = fields
 
 
+class StaticFile(Response):
+    """A response whose ETag is a hash of its body, so that a browser may store and revalidate it."""
+
+    __slots__ = ()
+
+
 def json_response(status: int, body: object, *headers: tuple[str, str]) -> Response:
     return Response(status, encode_json(body), JSON, headers)
 

@@ -13,7 +13,7 @@ from raftkv.api.rest.openapi.json_schema import (
 
 # Every response has these.
 COMMON_HEADERS = {
-    "Cache-Control": "`no-cache`: caches must revalidate the response before each use.",
+    "Cache-Control": "`no-store`, or `no-cache` for the files of the web console.",
     "Raftkv-Revision": "The revision of the node that served the request, which may be the leader.",
     "Raftkv-Served-By": "The node that served the request.",
     "Raftkv-Leader": "The client URL of the leader, if known.",
