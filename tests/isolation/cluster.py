@@ -50,6 +50,7 @@ from raftkv.kv.quotas import PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Grant, RangeRole, Role
 from raftkv.model import Reference
 from raftkv.net.tls.credentials import Security
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.requests.first_commands import first_command
 from raftkv.service.writes.dispatch import NODE_OWNER
 from tests.contract.cold_values import CLUSTER, Store
@@ -117,7 +118,7 @@ class Cluster:
     def fill(self, team: Team, seed: int, *, is_busy: bool) -> None:
         other = make_token(("admin", b"hr/"), name=f"hr-{is_busy}").record
         commands = (
-            first_command(CLUSTER, 1_767_225_600_000, Window(10**6, 1 << 30, TTL_MS), None),
+            first_command(CLUSTER, 1_767_225_600_000, Window(10**6, 1 << 30, TTL_MS), None, PROTOCOL),
             MakeHistoryLast(),
             SetValueMode("on"),
             SetRole(RangeRole("team", (), team.ranges)),

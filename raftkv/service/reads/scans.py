@@ -307,7 +307,7 @@ def copy_of_items(machine: Machine) -> Machine:
     """Returns a machine for another thread that has the same items, but no history and no leases."""
     copy = Machine()
     copy.revision = machine.revision
-    copy.open_history.end_legacy_rules(log_time_ms=0)  # They limit the keys that a transaction reads.
+    copy.open_history.raise_level(machine.level, log_time_ms=0)
     copy.items.copy_from(machine.items)
     return copy
 

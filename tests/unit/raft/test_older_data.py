@@ -5,9 +5,10 @@ import random
 import pytest
 
 from raftkv.errors import RaftkvError
-from raftkv.levels import FIRST_LEVEL, LEVEL_MIN
+from raftkv.levels import FIRST_LEVEL, LEVEL_MIN, WITH_CURRENT_RULES
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import COMMANDS, MEMBERSHIP, AppendEntries
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.requests.first_commands import FirstCommands
 from raftkv.raft.snapshots.compaction import SnapshotSchedule
 from tests.support.seeds import sample
@@ -53,6 +54,21 @@ def test_a_rejected_member_writes_no_snapshot_so_that_it_can_be_rolled_back(monk
     monkeypatch.setattr(SnapshotSchedule, "poll_idle", lambda *_: True)
     trio.wait(0.1)
     assert member.engine.compaction.snapshots_taken == snapshots
+
+
+def test_the_rules_of_a_level_begin_with_the_first_write_after_it_is_raised():
+    trio = Trio(level=LEVEL_MIN)
+    leader = trio.elect()
+    leader.put(b"a")
+    trio.wait(0.1)
+    assert leader.engine.machine.level == WITH_CURRENT_RULES  # as the previous release logs it
+
+    leader.engine.maintain_members(lambda name: None, level=PROTOCOL)
+    outcome = leader.put(b"b")
+    trio.wait(0.5)
+    assert applied(outcome).index == leader.engine.membership.index + 2
+    for node in trio.nodes.values():
+        assert node.engine.machine.level == node.engine.machine.copy().level == PROTOCOL
 
 
 def test_a_cluster_at_the_level_logs_no_membership():

@@ -52,7 +52,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
 from raftkv.kv.table import Table
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
-from raftkv.levels import FIRST_LEVEL
+from raftkv.levels import FIRST_LEVEL, WITH_CURRENT_RULES
 from raftkv.model import DEFAULT_CONTENT_TYPE, ETCD_CLUSTER
 
 # The log index of a state that is loaded from a file. It must be higher than 1, because a backup whose log
@@ -263,7 +263,8 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     # `ETCD_CLUSTER`, from which that leader sees that it was restored.
     machine.keep_history(Window(changes=0, bytes=0, age_ms=0), time_ms=0)
     machine.open_history.adopt(ETCD_CLUSTER, revision, point=0)
-    machine.open_history.end_legacy_rules(log_time_ms=0)  # A lease from etcd may have any number of keys.
+    # The legacy rules limit the keys of a lease, and etcd does not.
+    machine.open_history.raise_level(WITH_CURRENT_RULES, log_time_ms=0)
     return machine
 
 
