@@ -58,7 +58,7 @@ class Operator:
         self.until(f"{self.raftkv} backup changes {max(self.values)} --deletes")
         changes = self.run(f"{self.raftkv} backup changes --prefix app/ --deletes")
         self.run(f"revision={re.search('--to-revision ([0-9]+)', changes)[1]}")
-        revert = 'revert --prefix app/ --only-missing --to-revision "$revision"'
+        revert = 'revert --prefix app/ --only-missing --to-revision "$revision" --yes'
         self.run(f"{self.raftkv} kv {revert}")
         self.run(f"{self.raftkv} kv get {max(self.values)}")
         self.run(f"{self.raftkv} kv del --prefix app/ --yes")

@@ -83,5 +83,5 @@ def test_hosts(tmp_path, monkeypatch):
             operator.run("raftkv init --dir prod --renew")
             admin.install(everyone)
             operator.run("raftkv init --dir prod --rotate-secret")
-            operator.run("raftkv init --dir prod --remove kv4")
+            operator.run("raftkv init --dir prod --remove kv4 --yes")
             admin.on("kv4", "systemctl disable --now raftkv && rm -r /etc/raftkv /var/lib/raftkv")

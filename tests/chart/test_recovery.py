@@ -200,7 +200,7 @@ def test_a_request_can_be_retried_if_its_hook_failed_without_deciding_it(reason)
     kubernetes_validate.validate(failed, VERSIONS[0], strict=True)
     job = one(objects(values, existing=[failed, *live]), "Job", failed["metadata"]["name"])["spec"]
     (rejection,) = (rule["onExitCodes"] for rule in job["podFailurePolicy"]["rules"])
-    assert "reconcile" in container(job["template"], rejection["containerName"])["args"]
+    assert {"reconcile", "--yes"} <= set(container(job["template"], rejection["containerName"])["args"])
     assert rejection["values"] == [click.ClickException.exit_code]
 
 

@@ -70,7 +70,7 @@ class Operator:
         assert READMIT.endswith("run `raftkv member replace` with its name, and start it with --join")
         directory = self.cluster.node_dir(node)
         directory.rename(directory.with_name(f"{node}-{len(list(directory.parent.iterdir()))}"))
-        self.run("member", "replace", node)
+        self.run("member", "replace", node, "--yes")
         self.cluster.joining.add(node)
         self.cluster.start(node)
 

@@ -35,11 +35,14 @@ def test_a_lead_leaves_without_an_outage(cluster, monkeypatch):
         assert "tokens 1" in cluster.run("token", "hand-over", "alice", "bob").stdout
         assert f"{bob['id']} (bob)" in cluster.run("token", "list", "--creators").stdout
         assert cluster.run("token", "list").stdout.splitlines()[0].endswith("\tfor")
-        assert json.loads(cluster.run("token", "revoke", "alice", "-o", "json").stdout)["dependents"] == []
+        assert (
+            json.loads(cluster.run("token", "revoke", "--yes", "alice", "-o", "json").stdout)["dependents"]
+            == []
+        )
         service.put("a/k", "2")
         assert next(changes).item.value == b"2"
 
-        revoked = cluster.run("token", "revoke", "bob")
+        revoked = cluster.run("token", "revoke", "--yes", "bob")
         for name in ("deputy", "checkout"):
             assert [name in text for text in (*questions, revoked.stderr)] == [False, True, True]
         with pytest.raises(ClientError, match="unauthenticated"):
@@ -74,7 +77,7 @@ def test_a_handover_neither_shrinks_a_token_nor_saves_it_from_its_creator(cluste
 def test_a_name_stands_for_an_id_only_if_it_is_unique(cluster):
     first, second = (create(cluster, "twin", ("read", prefix)) for prefix in ("d/", "e/"))
     impostor = create(cluster, second["id"], ("read", "e/"))
-    assert first["id"] in cluster.run("token", "revoke", "twin").stderr
+    assert first["id"] in cluster.run("token", "revoke", "--yes", "twin").stderr
     with cluster.client() as admin:
         with pytest.raises(ClientError, match="several tokens"):
             admin.revoke_token("twin")
@@ -83,7 +86,7 @@ def test_a_name_stands_for_an_id_only_if_it_is_unique(cluster):
         admin.set_token_quota("twin", leases_max=1)
         assert second["id"] in cluster.run("quota", "list").stdout
         admin.delete_token_quota("twin")
-        cluster.run("token", "revoke", second["id"])
+        cluster.run("token", "revoke", "--yes", second["id"])
         ids = {each["id"] for each in admin.tokens()}
     assert [each["id"] in ids for each in (first, second, impostor)] == [False, False, True]
 
@@ -155,7 +158,7 @@ def test_a_repeated_command_deletes_a_large_prefix_once(cluster):
     with cluster.client() as client:
         client.batch(({"key": f"many/{number}", "value": ""} for number in range(count)), lambda _: None)
         for key in ("many/a", "many/b"):
-            done = cluster.run("kv", "del", "--prefix", "many/", "--idempotency-key", "cleanup")
+            done = cluster.run("kv", "del", "--prefix", "many/", "--yes", "--idempotency-key", "cleanup")
             assert f"deleted {count}" in done.stdout
             client.put(key, "")
         assert len(list(client.list("many/"))) == 2

@@ -131,7 +131,7 @@ def test_a_node_with_an_empty_disk_is_readmitted(operator: Operator, directory: 
     operator.start_fails(
         "n3", "(raftkv member replace n3, or raftkv init --replace n3) and then start it again"
     )
-    operator.run("member", "replace", "n3")
+    operator.run("member", "replace", "n3", "--yes")
     cluster.start("n3")
     operator.finds_all_well()
 
@@ -140,7 +140,7 @@ def test_a_node_with_an_empty_disk_is_readmitted(operator: Operator, directory: 
     cluster.joining.add("n3")
     cluster.start("n3")
     operator.sees_logged("n3", "raftkv member replace n3 if it is a member")
-    operator.run("member", "replace", "n3")
+    operator.run("member", "replace", "n3", "--yes")
     operator.finds_all_well()
 
 
@@ -148,7 +148,7 @@ def test_a_node_with_an_empty_disk_is_readmitted(operator: Operator, directory: 
 @soak
 def test_a_removed_node_is_added_again(operator: Operator) -> None:
     cluster = operator.cluster
-    operator.run("member", "remove", "n3")
+    operator.run("member", "remove", "n3", "--yes")
     operator.sees_exit("n3", "To rejoin, add it (raftkv member add n3 …) and start it again")
     addresses = ("--peer", cluster.raft_address("n3"), "--client-url", cluster.api_url("n3"))
     operator.run("member", "add", "n3", *addresses, "--auto-promote")

@@ -81,7 +81,7 @@ def test_deleted_keys_are_found_and_reverted(tmp_path: Path, stores: str) -> Non
         then = ("--to-revision", before, "--from", site.url("store"))
         assert '"app/small"' in site.manual("raftkv backup export", "app/small", *then)
         assert "large" in site.manual("raftkv backup export", "app/large", *then, code=None)
-        site.manual("raftkv backup revert", *revert.split()[2:])
+        site.manual("raftkv backup revert", *revert.split()[2:], "--yes")
         site.check("app/large", "app/small")
 
 
@@ -136,7 +136,7 @@ def test_lost_values_are_listed_and_reverted_and_block_no_others(tmp_path: Path,
             lost = set(re.findall(r"(?m)^lost: (.*)", listed))
             assert {"first", "cold/0"} <= lost
 
-            revert = "raftkv backup revert KEY --to-revision REVISION --from URL"
+            revert = "raftkv backup revert KEY --to-revision REVISION --from URL --yes"
             site.manual(revert, names={"KEY": "cold/0", "REVISION": written})
             site.check("cold/0")
 
@@ -150,6 +150,7 @@ def test_lost_values_are_listed_and_reverted_and_block_no_others(tmp_path: Path,
             site.raftkv(
                 "backup",
                 "revert",
+                "--yes",
                 "first",
                 "--id",
                 snapshot_in(site, tmp_path / "copy"),
@@ -205,7 +206,7 @@ def test_several_machines_are_restored_at_once_or_one_by_one(
     refused = site.manual("raftkv backup remove-cluster ID", *store, names={"ID": old}, code=2)
     assert "try again an hour after that time" in refused
     monkeypatch.setattr(maintenance, "ENDED_MS", 0)
-    site.manual("raftkv backup remove-cluster ID --delete-values", *store, names={"ID": old})
+    site.manual("raftkv backup remove-cluster ID --delete-values", *store, "--yes", names={"ID": old})
     with site.bucket("store") as bucket:
         assert [name for name in bucket.names("") if old in name] == []
     for new in (at_once, one_by_one):

@@ -78,8 +78,8 @@ def test_a_pool_and_a_user_are_set_up_and_used(
             site.put(f"kept/{number}")
             site.manual("raftkv backup create")
         site.wait_mirrored(mirror)
-        site.manual("raftkv snapshot prune --keep 3")
-        site.manual("raftkv snapshot prune --keep N --from URL", names={"N": 2, "URL": store})
+        site.manual("raftkv snapshot prune --keep 3", "--yes")
+        site.manual("raftkv snapshot prune --keep N --from URL", "--yes", names={"N": 2, "URL": store})
         assert len(site.raftkv("snapshot", "list", "--from", store, "-o", "json").splitlines()) == 2
         for url in (store, mirror):
             assert "sound" in site.raftkv("backup", "verify", "--from", url)

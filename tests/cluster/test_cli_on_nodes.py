@@ -114,7 +114,7 @@ def test_append_incr_txn_list_and_del(nodes: LocalCluster) -> None:
         "ops/n",
     ]
     assert raftkv(nodes, "kv", "del", "ops/n").stdout.endswith(b"deleted 1\n")
-    assert raftkv(nodes, "kv", "del", "--prefix", "ops/").stdout.endswith(b"deleted 2\n")
+    assert raftkv(nodes, "kv", "del", "--prefix", "ops/", "--yes").stdout.endswith(b"deleted 2\n")
     assert raftkv(nodes, "kv", "list", "ops/").stdout.splitlines()[1:] == []
 
 
@@ -201,7 +201,9 @@ def test_every_snapshot_command_works_through_a_node(nodes: LocalCluster, tmp_pa
     assert [manifest.manifest.id for manifest in copy.list()] == snapshots
     inspected = json.loads(raftkv(nodes, "snapshot", "inspect", "latest", "-o", "json", only="n2").stdout)
     assert copy.manifest(snapshots[1]).sha256 == inspected["sha256"]
-    assert snapshots[0].encode() in raftkv(nodes, "snapshot", "prune", "--keep", "1", only="n2").stdout
+    assert (
+        snapshots[0].encode() in raftkv(nodes, "snapshot", "prune", "--keep", "1", "--yes", only="n2").stdout
+    )
     assert (
         raftkv(nodes, "backup", "download", snapshots[0], str(tmp_path / "none"), only="n2").returncode == 3
     )

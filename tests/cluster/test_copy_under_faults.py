@@ -144,7 +144,7 @@ def test_a_team_copies_moves_and_restores_a_large_value(cluster, team) -> None:
         for line in (
             "mv --prefix t/a/ t/b/",
             "cp --prefix t/b/ t/c/",
-            f"revert --prefix t/a/ --revision {before}",
+            f"revert --prefix t/a/ --revision {before} --yes",
         ):
             done = cluster.run("kv", *line.split(), team=team)
             assert done.returncode == 0, done.stderr

@@ -155,7 +155,15 @@ def test_a_copy_in_the_originals_stores_is_marked_and_never_the_default(site):
                 original,
             ]
         copy_id = copy.status("n1")["cluster_id"]
-        revert = ("backup", "revert", "only in the copy", "--from", site.url("store"), "--to-revision")
+        revert = (
+            "backup",
+            "revert",
+            "--yes",
+            "only in the copy",
+            "--from",
+            site.url("store"),
+            "--to-revision",
+        )
         copy.raftkv("kv", "del", "only in the copy")
         assert "another cluster" not in copy.raftkv(*revert, revision, "--dry-run")
         copy.raftkv(*revert, revision)
@@ -193,11 +201,13 @@ def test_no_command_changes_an_original_by_default_if_the_store_has_a_copy(tmp_p
     for line in ("backup pin 9", "backup unpin 9", "snapshot prune --keep 1"):
         result = run(*line.split(), *store)
         assert (result.exit_code, "contains 2 clusters" in result.stderr) == (2, True), line
-    assert run("snapshot", "prune", "--keep", "1", *store, "--cluster", CLUSTER).exit_code == 0
+    assert run("snapshot", "prune", "--yes", "--keep", "1", *store, "--cluster", CLUSTER).exit_code == 0
 
 
 def test_a_prune_for_another_cluster_spares_the_running_one(site):
-    assert "nodes belong to" in site.raftkv("snapshot", "prune", "--keep=1", "--cluster", "0" * 32, code=2)
+    assert "nodes belong to" in site.raftkv(
+        "snapshot", "prune", "--yes", "--keep=1", "--cluster", "0" * 32, code=2
+    )
     site.raftkv("snapshot", "list", "--cluster", site.status("n1")["cluster_id"][:8])
 
 

@@ -273,7 +273,7 @@ def test_a_replaced_host_keeps_its_role(role, promoting, flags, votes, monkeypat
     }
     client.cluster.return_value = {"members": [lost]}
     monkeypatch.setattr("cluster.commands.setup.init.connect", lambda *_: nullcontext(client))
-    result = run("init", "--replace", "kv3", "--zone", "west", *flags)
+    result = run("init", "--replace", "kv3", "--zone", "west", "--yes", *flags)
     assert client.add_member.call_args.kwargs["auto_promote"] == ("will vote" in result.stdout) == votes
     assert 'zone = "west"' in Path("raftkv-cluster/kv3/raftkv.toml").read_text()
 

@@ -255,7 +255,7 @@ def test_a_refused_install_leaves_the_host_as_it_was(tmp_path: Path) -> None:
                 assert reason in admin.run("prod/kv1/install.sh", code=2)
         admin.on("kv3", "systemctl stop raftkv")
         assert "Not ready: kv3" in admin.run("prod/kv1/install.sh", code=2)
-        assert "would lose its quorum" in admin.run("raftkv init --dir prod --remove kv1", code=2)
+        assert "would lose its quorum" in admin.run("raftkv init --dir prod --remove kv1 --yes", code=2)
         assert admin.state_of("kv1") == before
         assert (tmp_path / "prod/kv1").is_dir()
 
@@ -292,16 +292,16 @@ def test_mistakes_and_interruptions_are_survived(tmp_path: Path) -> None:
             admin.on("kv2", "systemctl stop raftkv; rm -r /var/lib/raftkv")
             assert "raftkv init --replace kv2" in admin.run("prod/kv2/install.sh", code=1)
             admin.run("raftkv init --dir prod --add kv2.example.com")
-            admin.run("raftkv init --dir prod --replace kv2")
+            admin.run("raftkv init --dir prod --replace kv2 --yes")
             admin.install(["kv2"])
-            assert "its node runs" in admin.run("raftkv init --dir prod --replace kv2")
+            assert "its node runs" in admin.run("raftkv init --dir prod --replace kv2 --yes")
             admin.wait_healthy(3)
 
             # A replacement is interrupted after the removal. The new host keeps the member's name.
-            admin.run("raftkv member remove kv3")
+            admin.run("raftkv member remove kv3 --yes")
             assert "is not a member" in admin.run("prod/kv3/install.sh", code=2)
             for _ in range(2):
-                admin.run("raftkv init --dir prod --replace kv3 kv3=kv5.example.com")
+                admin.run("raftkv init --dir prod --replace kv3 kv3=kv5.example.com --yes")
             admin.install(["kv3"])
             admin.wait_healthy(3)
 
@@ -309,7 +309,7 @@ def test_mistakes_and_interruptions_are_survived(tmp_path: Path) -> None:
             admin.run("raftkv init --dir prod --add kv4.example.com")
             admin.install(["kv1"])
             for _ in range(2):
-                admin.run("raftkv init --dir prod --remove kv4")
+                admin.run("raftkv init --dir prod --remove kv4 --yes")
             admin.wait_healthy(3)
 
 
@@ -476,7 +476,7 @@ def test_a_replaced_member_may_leave_its_old_directory_behind(tmp_path: Path) ->
     with workstation(tmp_path, FOUNDERS) as admin:
         admin.follow("Create the cluster", wheels=False)
         admin.on("kv2", "systemctl stop raftkv")
-        admin.run("raftkv init --dir prod --replace kv2")
+        admin.run("raftkv init --dir prod --replace kv2 --yes")
         admin.run("sed -i s,/var/lib/raftkv,/srv/new-disk, prod/kv2/raftkv.toml")
         admin.install(["kv2"])
         admin.wait_healthy(3)

@@ -225,7 +225,7 @@ def test_follower_answers_the_request_that_removes_it(tmp_path: Path) -> None:
 
 def test_a_member_that_is_replaced_while_it_runs_can_return_with_an_empty_disk(tmp_path: Path) -> None:
     with operating(tmp_path, "--drain-seconds", 1, nodes=3) as operator:
-        operator.run("member", "replace", "n3")
+        operator.run("member", "replace", "n3", "--yes")
         operator.sees_exit("n3", "n3 was removed")
         shutil.rmtree(operator.cluster.node_dir("n3"))
         operator.cluster.joining.add("n3")

@@ -78,7 +78,7 @@ def test_a_cluster_is_placed_rehearses_loses_its_main_site_and_returns(tmp_path,
             assert not sites.lines
 
             sites.kill("n2")
-            sites.follow("member", "replace", "n2", "--by", "n4")
+            sites.follow("member", "replace", "n2", "--by", "n4", "--yes")
             sites.kill("n3")
             assert application.get("shop/cart").value == b"coffee and cake"
 

@@ -112,11 +112,11 @@ def test_first_token_is_created_once_and_creates_others(cluster: LocalCluster, t
     assert "forbidden" in run(cluster, "kv", "put", "other", "ok", token=token).stderr
     assert run(cluster, "kv", "get", "builds/1", token=cluster.token).stdout == "ok"
     assert "unauthenticated" in run(cluster, "kv", "get", "builds/1").stderr
-    revoked = run(cluster, "token", "revoke", token.split("_")[1], token=cluster.token)
+    revoked = run(cluster, "token", "revoke", "--yes", token.split("_")[1], token=cluster.token)
     assert revoked.exit_code == 0, revoked.stderr
     assert "unauthenticated" in run(cluster, "kv", "put", "builds/1", "ok", token=token).stderr
-    assert run(cluster, "token", "revoke", token.split("_")[1], token=cluster.token).exit_code == 3
-    last = run(cluster, "token", "revoke", first["id"], token=cluster.token)
+    assert run(cluster, "token", "revoke", "--yes", token.split("_")[1], token=cluster.token).exit_code == 3
+    last = run(cluster, "token", "revoke", "--yes", first["id"], token=cluster.token)
     assert (last.exit_code, "last_admin" in last.stderr) == (2, True)
 
 

@@ -158,10 +158,10 @@ class Shop:
         self.client.delete_prefix("shop/work/data/")
         self.client.put("shop/work/data/new", "kept by a revert that is refused")
         self.fill()
-        assert not self.command(*revert)
+        assert not self.command(*revert, "--yes")
         self.client.delete_prefix("shop/work/junk/")
         self.fill("shop/work/data/junk")
-        assert self.command(*revert)
+        assert self.command(*revert, "--yes")
         assert self.contents() == values
 
 

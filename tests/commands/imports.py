@@ -49,7 +49,7 @@ def export(format: str, name: str = "in") -> Path:
 
 
 def load(*options: str):
-    return run_text("kv", "import", "in", "--prefix=app/", *options)
+    return run_text("kv", "import", "in", "--prefix=app/", *options, *["--yes"] * ("--prune" in options))
 
 
 def assert_rejected(client, cause: str, *options: str) -> None:

@@ -29,7 +29,7 @@ def client(tmp_path, monkeypatch):
 def save(client, directory) -> list[str]:
     """Takes a backup, and returns the command that reverts to it."""
     assert run_text("backup", "create", str(directory)).returncode == 0
-    return ["backup", "revert", "--all", f"--from={directory}", f"--to-revision={client.revision()}"]
+    return ["backup", "revert", "--all", "--yes", f"--from={directory}", f"--to-revision={client.revision()}"]
 
 
 @pytest.mark.parametrize("lost_part", [0, 1])
@@ -53,6 +53,7 @@ def test_an_undo_from_the_own_store_reads_only_a_named_large_value(client, tmp_p
     revert = [
         "backup",
         "revert",
+        "--yes",
         f"--from={(tmp_path / 'store').as_uri()}",
         f"--to-revision={client.revision()}",
     ]

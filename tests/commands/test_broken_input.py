@@ -318,4 +318,7 @@ def test_deleting_a_queue_is_suspicious_even_if_it_is_drained(client) -> None:
 def test_a_plan_is_checked_again_after_the_prompt(client, monkeypatch, key, code, mode) -> None:
     Path("in").write_text(json.dumps(SETTINGS | {"mode": "slow"}))
     monkeypatch.setattr("cluster.commands.keys.reverting.confirm", lambda *_, yes: client.put(key, "theirs"))
-    assert (on_terminal(load, "--prune").returncode, values(client)["mode"]) == (code, mode)
+    assert (
+        on_terminal(run_text, "kv", "import", "in", "--prefix=app/", "--prune").returncode,
+        values(client)["mode"],
+    ) == (code, mode)

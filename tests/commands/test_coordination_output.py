@@ -22,7 +22,7 @@ def test_lease_commands_print_json(raftkv_node) -> None:
     assert granted["ttl_ms"] == raftkv_node.client.lease(lease)["ttl_ms"]
     raftkv_node.client.put("key", "", lease=lease)
     assert json.loads(run(f"lease keep {lease} -o json")) == {"id": lease}
-    assert json.loads(run(f"lease end {lease} -o json")) == {"deleted": 1}
+    assert json.loads(run(f"lease end --yes {lease} -o json")) == {"deleted": 1}
 
 
 def test_queue_commands_print_json(raftkv_node) -> None:
@@ -30,7 +30,7 @@ def test_queue_commands_print_json(raftkv_node) -> None:
     assert json.loads(run("queue put mail second -o json")) == {"id": 2}
     run("queue work mail --count 1 --attempts 1 --ttl 300 -- false")
     assert json.loads(run("queue retry mail --all -o json"))["retried"] == 1
-    assert json.loads(run("queue delete mail 1 2 -o json")) == {"deleted": 2}
+    assert json.loads(run("queue delete --yes mail 1 2 -o json")) == {"deleted": 2}
 
 
 def test_queue_commands_accept_jobs_with_names(raftkv_node, tmp_path) -> None:
@@ -42,7 +42,7 @@ def test_queue_commands_accept_jobs_with_names(raftkv_node, tmp_path) -> None:
     assert "a\\u0000" in run("queue list mail --state dead")
     run("queue retry mail film.mp4")
     assert json.loads(run("queue list mail --state ready -o json"))["id"] == "film.mp4"
-    run("queue delete mail film.mp4")
+    run("queue delete --yes mail film.mp4")
     assert run("queue retry mail --all") == "retried 1\n"
 
 
@@ -54,5 +54,5 @@ def test_a_name_with_leading_zeros_is_not_taken_for_another_job(raftkv_node) -> 
         raftkv_node.client.put(f"mail/{key}", "")
     run("queue retry mail --all")
     assert ready() == [0, 7, 8, "007"]
-    run("queue delete mail 0 007 08")
+    run("queue delete --yes mail 0 007 08")
     assert ready() == [7]

@@ -71,6 +71,7 @@ def test_a_missing_end_line_fails_an_import_unless_it_is_forced(client, options)
     lines = export("ndjson").read_bytes().splitlines(keepends=True)
 
     def piped(data: bytes, *more: str) -> int:
+        more += ("--yes",) * ("--prune" in options)
         return run_bytes("kv", "import", "-", "--prefix=new/", *options, *more, stdin=data).returncode
 
     for count in range(1, len(lines)):

@@ -32,14 +32,16 @@ def created(client) -> str:
         ("mv --into app/ --prefix apple/ app/", 2, "", "overlap"),
         ("mv --into= app/a", 2, "", "empty"),
         ("mv app/a app/b x/", 2, "", "--into"),
-        ("mv app/a x/", 0, "x/", "--into"),
-        ("mv --prefix app x", 0, "x/a x/b xle/a", "'apple/a' becomes 'xle/a'"),
-        ("cp --prefix apple/ x", 0, "xa", "'apple/a' becomes 'xa'"),
+        ("mv app/a x/", 2, "", "--into"),
+        ("mv --prefix app x", 2, "", "'apple/a' becomes 'xle/a'"),
+        ("mv --prefix app x --dry-run", 0, "", "'apple/a' becomes 'xle/a'"),
+        ("mv --prefix app x --yes", 0, "x/a x/b xle/a", ""),
+        ("cp --prefix apple/ x", 2, "", "add --yes"),
         ("mv --prefix apple x", 0, "x/a", ""),
         ("mv --prefix user: member:", 0, "member:1", ""),
     ],
 )
-def test_a_script_gets_literal_names_unless_it_passes_into(client, line, code, keys, message) -> None:
+def test_a_script_must_confirm_ambiguous_names(client, line, code, keys, message) -> None:
     done = run_text("kv", *line.split())
     assert (done.returncode, created(client)) == (code, keys)
     assert message in done.stderr if message else done.stderr.startswith("raftkv: to undo")

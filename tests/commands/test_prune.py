@@ -44,7 +44,7 @@ def client(shared_node, monkeypatch):
 
 
 def prune(text: str, *options: str):
-    return run_bytes("kv", "import", "-", "--prefix=app/", "--prune", *options, stdin=text.encode())
+    return run_bytes("kv", "import", "-", "--prefix=app/", "--prune", "--yes", *options, stdin=text.encode())
 
 
 def names(client) -> list[str]:
@@ -62,7 +62,7 @@ def test_it_is_atomic_and_a_second_run_writes_nothing(client, format) -> None:
 
 
 def test_a_directory_is_pruned_only_if_every_file_is_imported(client, tmp_path) -> None:
-    words = ("kv", "import", str(tmp_path), "--prefix=app/", "--prune")
+    words = ("kv", "import", str(tmp_path), "--prefix=app/", "--prune", "--yes")
     (tmp_path / ".git").mkdir()
     (tmp_path / "large").write_bytes(bytes(2 << 20))
     assert (run_text(*words).returncode, names(client)) == (2, ["old"])

@@ -25,7 +25,7 @@ def shared_node(tmp_path_factory):
 @pytest.fixture
 def client(shared_node, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
-    run_text("kv", "del", "--all")
+    run_text("kv", "del", "--all", "--yes")
     for key, value in VALUES.items():
         shared_node.client.put(key, value, content_type="image/png")
     return shared_node.client
@@ -36,7 +36,7 @@ def contents(client) -> dict[str, bytes]:
 
 
 def revert(revision: int, *words: str):
-    return run_text("kv", "revert", "--to-revision", str(revision), *words)
+    return run_text("kv", "revert", "--to-revision", str(revision), "--yes", *words)
 
 
 @pytest.mark.parametrize("page_items", [1, 2, 3])
@@ -59,7 +59,7 @@ def test_it_says_when_the_revision_has_none_of_the_keys(client) -> None:
 @pytest.mark.slow
 def test_a_prefix_returns_to_its_earlier_state_except_for_leased_keys(client) -> None:
     before = client.put("a/session", "", ttl_s=1000).revision
-    run_text("kv", "del", "--prefix", "a/")
+    run_text("kv", "del", "--prefix", "a/", "--yes")
     for key in ("a/text", "a/new", "a0"):
         latest = client.put(key, "later").revision
     preview = revert(before, "--prefix", "a/", "--dry-run")
@@ -79,7 +79,7 @@ def test_a_planned_revert_outlives_the_history_and_spares_concurrent_writes(clie
         compact(client)
 
     before = client.revision()
-    run_text("kv", "del", "--prefix", "a/")
+    run_text("kv", "del", "--prefix", "a/", "--yes")
     monkeypatch.setattr("cluster.commands.keys.reverting.confirm", meanwhile)
     assert revert(before, "--all").returncode == 4
     late = revert(before, "a/text", "--dry-run")
@@ -125,7 +125,7 @@ def test_an_export_at_a_revision_equals_the_export_of_that_time(client, tmp_path
     compact(client)
     then = client.delete("a/large").revision
     expected = run_text("kv", "export", "--with-end").stdout
-    run_text("kv", "del", "--all")
+    run_text("kv", "del", "--all", "--yes")
     assert run_text("kv", "export", "--with-end", "--revision", str(then)).stdout == expected
     words = ("kv", "export", "--prefix", "a/l", "--format", "dir", "--file", str(tmp_path / "out"))
     assert run_text(*words, "--revision", str(with_large - 1)).returncode == 3

@@ -45,7 +45,7 @@ def shared_node(tmp_path_factory, store):
 @pytest.fixture
 def client(shared_node, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
-    run_text("kv", "del", "--all")
+    run_text("kv", "del", "--all", "--yes")
     return shared_node.client
 
 
@@ -173,7 +173,7 @@ def test_skipped_keys_are_listed_and_counted(client) -> None:
     done = run_text(*undo)
     assert done.stdout == "written 1  left_alone 3  refused 0\n"
     assert all(f"a/{name}: left alone" in done.stderr for name in ("0", "1", "session"))
-    done = run_text("kv", "revert", "--prefix=a/", "--only-missing", f"--to-revision={revision}")
+    done = run_text("kv", "revert", "--prefix=a/", "--only-missing", "--yes", f"--to-revision={revision}")
     assert (done.returncode, done.stdout) == (0, "written 1  left_alone 1  refused 0\n")
     assert "a/0: left alone" in done.stderr
 
@@ -225,12 +225,12 @@ def test_sync_and_undo_need_only_the_grants_for_their_keys(tmp_path, monkeypatch
             monkeypatch.setenv("RAFTKV_TOKEN", json.loads(made.stdout)["token"])
 
         sign_in("read")
-        sync = ("kv", "import", str(file), "--prefix=a/", "--prune")
+        sync = ("kv", "import", str(file), "--prefix=a/", "--prune", "--yes")
         assert (run_text(*sync).returncode, run_text(*sync, "--dry-run", "--exit-code").returncode) == (2, 4)
         sign_in("read", "write")
         undo = undo_of("import", str(file))
         run_text("kv", "mv", "a/x", "b/x")
-        assert run_text(*undo_of("revert", "b/x")).stdout.startswith("written 2")
+        assert run_text(*undo_of("revert", "--yes", "b/x")).stdout.startswith("written 2")
         assert run_text(*undo).stdout.startswith("written 1  left_alone 1")
 
 
@@ -281,7 +281,7 @@ def test_one_side_of_a_named_move_is_undone_only_with_consent(client, value, ove
 
 
 def test_the_sides_of_a_move_can_be_undone_one_after_the_other(client) -> None:
-    before, words = fill(client, 5), undo_of("mv", "--prefix", "a/", "b/")[:4]
+    before, words = fill(client, 5), undo_of("mv", "--prefix", "a/", "b/")[:5]
     assert [run_text(*words, "--prefix", side).returncode for side in ("a/", "b/")] == [0, 0]
     assert state(client) == before
 
@@ -316,7 +316,7 @@ def test_a_promotion_is_undone_completely_or_not_at_all(client, count, names_mov
     for option in ("--dry-run", "--yes"):
         refused = run_text(*words, option)
         assert (refused.returncode, "--force" in refused.stderr, state(client)) == (2, True, staged)
-    done = run_text(*words, "--force") if names_move else run_text(*words[:4], "--all")
+    done = run_text(*words, "--force") if names_move else run_text(*words[:5], "--all")
     assert (done.returncode, state(client)) == (0, before | {"a/1": staged["a/1"]})
 
 
@@ -342,7 +342,7 @@ def test_equal_values_are_not_a_move(client, keys) -> None:
     client.put("tls", "true")
     sync = client.txn(success=[{"put": {"key": "maintenance", "value": "true"}}, {"delete": {"key": "tls"}}])
     client.put("tls", "required")
-    done = run_text("kv", "revert", f"--undo={sync.revision}", keys)
+    done = run_text("kv", "revert", f"--undo={sync.revision}", "--yes", keys)
     assert (done.returncode, client.get("maintenance").value) == (0, b"false")
 
 
@@ -378,7 +378,7 @@ def test_a_plain_revert_discards_a_moved_value_and_prints_its_own_undo(client, s
     if command.startswith("backup"):
         assert run_text("backup", "create").returncode == 0
     move = client.move("draft", "live", existing="overwrite").revision
-    done = run_text(*command.format(move=move, before=before, store=store).split(), "live")
+    done = run_text(*command.format(move=move, before=before, store=store).split(), "--yes", "live")
     assert (done.returncode, client.get("live").value) == (0, b"old")
     assert (run_text(*suggestion(done.stderr)).returncode, client.get("live").value) == (0, b"new")
 
@@ -401,7 +401,7 @@ def test_the_move_of_a_large_value_is_reverted_to_a_revision_at_a_full_quota(cli
     revision, before = client.put("tight/a", LARGE).revision, state(client)
     client.move("tight/a", "tight/b")
     client.set_prefix_quota("tight/", keys_max=1)
-    done = run_text("kv", "revert", "--prefix=tight/", f"--to-revision={revision}")
+    done = run_text("kv", "revert", "--prefix=tight/", "--yes", f"--to-revision={revision}")
     assert (done.returncode, state(client)) == (0, before)
 
 
@@ -410,10 +410,10 @@ def test_the_move_of_a_large_value_is_reverted_to_a_revision_at_a_full_quota(cli
     [
         "cp --prefix a/ b/",
         "mv --prefix a/ b/",
-        "del --prefix a/",
+        "del --prefix a/ --yes",
         "import {file}",
-        "import {file} --prefix a/ --prune",
-        "revert --all --to-revision {revision}",
+        "import {file} --prefix a/ --prune --yes",
+        "revert --all --to-revision {revision} --yes",
     ],
 )
 @pytest.mark.parametrize("output", [(), ("-o", "json")], ids=["log", "json"])

@@ -110,7 +110,10 @@ async def test_a_validated_deletion_is_marked_as_a_dry_run(tmp_path: Path, monke
         "RAFTKV_TOKEN": headers["Authorization"].split()[1],
     }
     await node.http("PUT", "/v1/kv/p/old", b"", headers)
-    sync, text = ("kv", "import", "-", "--prefix=p/", "--prune"), json.dumps(dict.fromkeys("abcd", ""))
+    sync, text = (
+        ("kv", "import", "-", "--prefix=p/", "--prune", "--yes"),
+        json.dumps(dict.fromkeys("abcd", "")),
+    )
     done = await asyncio.to_thread(run_bytes, *sync, stdin=text.encode(), env=env)
     await node.http("DELETE", "/v1/kv/p/old", b"", headers)
     await node.api.close()

@@ -103,7 +103,7 @@ def test_commands(raftkv_node, tmp_path: Path) -> None:
         "2",
         True,
     )
-    run("lease", "end", run("lease", "grant", "60s").strip())
+    run("lease", "end", "--yes", run("lease", "grant", "60s").strip())
     run("lease", "list")
     run("lock", "team/job", "--", "true")
     run("elect", "team/primary", "me", "--", "true")

@@ -26,6 +26,7 @@ from cluster.commands.backups.store_options import (
     parse_restore_point,
     target_options,
 )
+from cluster.commands.connection import given_connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
 from cluster.commands.keys.export import save_ndjson
 from cluster.commands.keys.selection import Keys, keys_options
@@ -242,7 +243,7 @@ def changes(
         return
     rows = [(*_change_fields(change).values(), key_text(change.key)) for change in found]
     print_table(("revision", "time", "created", "changed", "deleted", "expired", "first key"), rows)
-    _suggest_revert(keys, found[0], url, cluster)
+    _suggest_revert(keys, found[0], url, cluster, is_running=cluster == location.cluster != "")
 
 
 class _Found(NamedTuple):
@@ -277,8 +278,9 @@ def _change_fields(change: Changed) -> dict[str, Any]:
     }
 
 
-def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str) -> None:
-    """Prints the command that undoes the `last` change, if a revert can."""
+def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str, *, is_running: bool) -> None:
+    """Prints the command that undoes the `last` change, if a revert can. `is_running` says that the backups
+    are known to be those of the selected cluster."""
     only_deleted = not (last.created or last.changed)
     only_expired = only_deleted and not last.deleted  # A revert skips keys that had a lease.
     has_earlier_revision = last.revision > 1
@@ -288,5 +290,8 @@ def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str) -> None:
     command += ["--only-missing"] if only_deleted else []  # keep what was written since
     command += ["--to-revision", str(last.revision - 1), "--from", url]
     command += ["--cluster", cluster] if cluster else []
+    command += given_connection_options()
+    # `--yes` would also consent to writing another cluster's backup.
+    command += ["--yes"] if is_running and not sys.stdin.isatty() else []
     purpose = "Bring back what it deleted" if only_deleted else "Go back to what was there before"
     print_text(f"{purpose}:\n  {shlex.join(command)}")

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,7 +16,7 @@ from cluster.backups.comparison import Difference, RevertPlan, items_of, same_co
 from cluster.commands.backups.cluster_store import StoreOptions, cluster_store_option, locate_store
 from cluster.commands.backups.past import past_state
 from cluster.commands.backups.store_options import is_newest, opened_store, target_options
-from cluster.commands.confirmation import is_unattended, yes_option
+from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.failures import exit_on_error
 from cluster.commands.keys.reverting import BulkChange, current_items, revert_options
@@ -55,8 +55,7 @@ Exits with code 4 if any keys were skipped because of concurrent writes."""
 def revert(request: BulkChange, store_options: StoreOptions, target: Target) -> None:
     """Revert keys in a running cluster to a restore point.
 
-    On a terminal, the command prompts for confirmation. Otherwise it writes immediately, so preview the
-    changes with --dry-run.
+    The command displays the changes and prompts for confirmation.
 
     Keys created after the restore point are deleted. A key is skipped if it is modified after the changes are
     displayed, or if it has a lease either now or at the restore point. If the cluster does not have enough
@@ -74,10 +73,11 @@ def revert(request: BulkChange, store_options: StoreOptions, target: Target) -> 
         )
     target = replace(target, cluster=target.cluster or _running_copy(request, url))
     with past_state(url, target) as (recovered, objects), exit_on_error():
-        check = partial(_check_cluster, recovered.cluster, _live_cluster(request))
-        if request.dry_run:
-            check(yes=True)  # A preview only warns.
-        backup = Backup(recovered.machine, objects, partial(check, yes=request.yes))
+        if recovered.cluster != (live := _live_cluster(request)):
+            click.echo(
+                f"the backup belongs to another cluster, {recovered.cluster}: this is {live}", err=True
+            )
+        backup = Backup(recovered.machine, objects)
         # This slow step comes first, because a key that is written after the comparison is not reverted.
         lost = asyncio.run(_find_lost_values(request, backup)) if _checks_values(request, objects) else []
         plan = request.compare(backup)
@@ -153,7 +153,6 @@ class Backup:
 
     machine: Machine
     objects: Objects
-    check_cluster: Callable[[], None]
 
     def items(self, start: Key, end: Key | None) -> Iterable[Item]:
         return items_of(self.machine.view(start, end))
@@ -162,20 +161,9 @@ class Backup:
         return self.machine.get(key)
 
     def prepare(self, plan: RevertPlan) -> None:
-        self.check_cluster()
+        """The values are read from the backup store as they are written."""
 
     def read(self, item: Item) -> Iterable[bytes]:
         if item.reference is not None and item.reference.large:
             return read_pieces(self.objects, item.reference)
         return [with_value(item, self.objects).value]
-
-
-def _check_cluster(backup_cluster: str, live_cluster: str, *, yes: bool) -> None:
-    """Warns if the backup is of another cluster. Raises UsageError in a script without --yes: it may have the
-    wrong address, and gets no prompt."""
-    if live_cluster == backup_cluster:
-        return
-    message = f"the backup belongs to another cluster, {backup_cluster}: this is {live_cluster}"
-    if is_unattended(yes=yes):
-        raise click.UsageError(f"{message}. Pass --yes to write it anyway")
-    click.echo(message, err=True)

@@ -58,7 +58,7 @@ def keep(id: str, output: str, client: SyncClient) -> None:
 @output_option
 @with_client
 def end(id: str, yes: bool, output: str, client: SyncClient) -> None:
-    """Revoke a lease and delete the keys attached to it. Prompts for confirmation on a terminal."""
+    """Revoke a lease and delete the keys attached to it. Prompts for confirmation."""
     confirm(f"Revoke lease {id} and delete its keys?", yes=yes)
     deleted = client.end_lease(id)
     if output == "json":

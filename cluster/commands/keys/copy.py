@@ -128,8 +128,10 @@ def _run(
     if into is not None:
         pairs = into_folder([source, *destination], into, prefix=prefix)
     elif len(destination) == 1:
-        asks = sys.stdin.isatty() and not yes and not dry_run
-        pairs = [(source, confirmed_destination(client, source, destination[0], prefix=prefix, asks=asks))]
+        target = destination[0]
+        if not yes:
+            target = confirmed_destination(client, source, target, prefix=prefix, dry_run=dry_run)
+        pairs = [(source, target)]
     else:
         raise click.UsageError("specify a SOURCE and a DESTINATION, or --into FOLDER and one or more sources")
     existing: Existing = "overwrite" if overwrite else "skip" if skip_existing else "fail"

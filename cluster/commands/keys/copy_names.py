@@ -1,17 +1,18 @@
 """Chooses the destinations of `kv cp` and `kv mv`.
 
 Names are plain strings, but users of the shell expect folders. If the two interpretations give different
-destinations, a user at a terminal is asked. A script gets a warning, and its names are taken literally,
-because it may depend on that.
+destinations, the user is asked. With `--yes`, the names are taken literally.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from itertools import pairwise
 
 import click
 
+from cluster.commands.confirmation import confirm
 from cluster.commands.wording import warn
 from raftkv.client import SyncClient
 
@@ -32,13 +33,14 @@ def into_folder(sources: Sequence[str], folder: str, *, prefix: bool) -> list[tu
 
 
 def confirmed_destination(
-    client: SyncClient, source: str, destination: str, *, prefix: bool, asks: bool
+    client: SyncClient, source: str, destination: str, *, prefix: bool, dry_run: bool
 ) -> str:
-    """Returns the destination to use. Exits if the user declines."""
+    """Returns the destination to use. Exits unless the user confirms an ambiguous one."""
     if prefix:
         warning = _prefix_warning(client, source, destination)
     elif destination.endswith("/") and not source.endswith("/"):
         inside = destination + _last_name(source)
+        asks = sys.stdin.isatty() and not dry_run
         if asks and click.confirm(f"Place {source!r} in the folder as {inside!r}, like --into?", err=True):
             return inside
         warning = f"{source!r} becomes a key named {destination!r}. To place it in that folder, use --into"
@@ -48,8 +50,7 @@ def confirmed_destination(
         warning = None
     if warning is not None:
         warn(warning)
-        if asks:
-            click.confirm("Continue?", abort=True, err=True)
+        confirm("Continue?", yes=dry_run)
     return destination
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from cluster.commands.confirmation import confirm, is_unattended
+from cluster.commands.confirmation import confirm
 from cluster.commands.connection import client_settings
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import exit_on_error
@@ -68,7 +68,7 @@ async def _copy(
     etcd: Etcd, client: Client, prefix: str, undo: UndoReport, *, once: bool, yes: bool
 ) -> SyncResult:
     async for item in client.list(prefix, limit=1, keys_only=True):
-        _confirm_replace(item.key, yes=yes)
+        confirm(f"raftkv has keys already, such as {item.key!r}. Delete those that etcd lacks?", yes=yes)
     start = os.fsencode(prefix)
     mirror = Copy(
         etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True), undo, check_interrupt
@@ -81,16 +81,6 @@ async def _copy(
             loop.add_signal_handler(number, mirror.stop)
     with deferring_interrupt() if once else nullcontext():
         return await mirror.run(once=once)
-
-
-def _confirm_replace(key: str, *, yes: bool) -> None:
-    """Raises UsageError in a script without --yes: with a wrong address, the copy would delete data."""
-    if is_unattended(yes=yes):
-        raise click.UsageError(
-            f"raftkv has keys already, such as {key!r}: those that etcd lacks would be deleted. Pass --yes "
-            "to delete them"
-        )
-    confirm(f"raftkv has keys already, such as {key!r}. Delete those that etcd lacks?", yes=yes)
 
 
 def _tls() -> ssl.SSLContext | None:

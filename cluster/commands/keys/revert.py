@@ -99,7 +99,7 @@ def revert(
     With neither option, the command only lists recent revisions of the keys.
 
     No backup is required, but the revision must still be in the revision history. The command displays the
-    changes and, on a terminal, prompts for confirmation. Concurrent writes are never overwritten.
+    changes and prompts for confirmation. Concurrent writes are never overwritten.
     """
     if undo is not None and revision is not None:
         raise click.UsageError("specify only one of --to-revision and --undo")
@@ -168,7 +168,9 @@ def _exit_compacted(revision: int, alternative: str) -> None:
 
 
 def _flags(request: BulkChange) -> list[str]:
-    return ["--only-missing"] * request.only_missing + ["--dry-run"] * request.dry_run
+    """Returns the flags for a command that is suggested in place of this one. It asks only where it can."""
+    yes = not request.dry_run and (request.yes or not sys.stdin.isatty())
+    return ["--only-missing"] * request.only_missing + ["--dry-run"] * request.dry_run + ["--yes"] * yes
 
 
 def _nothing_at(keys: Keys, revision: int) -> str:

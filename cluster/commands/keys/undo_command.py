@@ -165,14 +165,18 @@ class UndoReport:
                 argument = f"@{file.name}"
         if len(argument) > ARGUMENT_CHARACTERS_MAX:
             argument, redirection = "@/dev/stdin", f" <<< {argument}"
-        options = ["--undo", argument, *(["--only-missing"] if self._only_deletes else [])]
+        options = ["--undo", argument, "--yes", *(["--only-missing"] if self._only_deletes else [])]
         options += (word for move in self._moves for word in ("--moved", *move))
         return revert_command("kv", options, self._selections) + redirection
 
 
 def backup_advice(selections: Sequence[Keys], revision: int, *, only_missing: bool) -> str:
     """Returns the closest equivalent of an undo whose revisions have been compacted."""
-    options = ["--to-revision", str(revision), "--only-missing" if only_missing else "--dry-run"]
+    options = [
+        "--to-revision",
+        str(revision),
+        *(["--only-missing", "--yes"] if only_missing else ["--dry-run"]),
+    ]
     action = "run" if only_missing else "preview a revert, which would also reset later writes"
     commands = (revert_command("backup", options, [keys]) for keys in selections)
     return "\n  ".join([f"With a backup store, {action}:", *commands])

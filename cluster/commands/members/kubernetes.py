@@ -15,7 +15,7 @@ from click.core import ParameterSource
 from cluster.commands.arguments import Duration, Number
 from cluster.commands.backups.restore import CLUSTER_ID
 from cluster.commands.backups.store_options import skip_lost_option, target_options
-from cluster.commands.confirmation import confirm, is_unattended, yes_option
+from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
 from cluster.commands.group import Group
 from cluster.kubernetes.kubectl import Kubectl
@@ -175,8 +175,6 @@ def run(procedure: Procedure, request: Request, *, dry_run: bool, yes: bool) -> 
     if dry_run:
         click.echo("This was a dry run. Nothing was changed.")
         return
-    if is_unattended(yes=yes):
-        raise Rejected("there is no terminal to confirm this plan: add --yes. Nothing was changed")
     confirm("Carry out this plan?", yes=yes)
     click.echo(f"Recovered: every pod serves cluster {procedure.execute(plan)}.")
     _print("When you have checked the data, delete any old copies", _describe_cleanup(procedure))

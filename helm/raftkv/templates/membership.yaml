@@ -91,6 +91,7 @@ leaves the rest for pulling the image and starting. */}}
 args:
   - member
   - reconcile
+  - --yes
   - --best-effort
   - --within={{ div (mul 2 .Values.membership.timeoutSeconds) 3 }}
   {{- range $ordinal := until (int .Values.replicas) }}

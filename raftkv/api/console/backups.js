@@ -267,7 +267,7 @@ class BackupsView extends Part {
     update(this.commands, [
       command('Preview the changes first. This writes nothing.', revert('--dry-run', scope)),
       command(
-        'Revert keys in this cluster. On a terminal, it asks for confirmation. Otherwise it writes immediately.',
+        'Revert keys in this cluster. It asks for confirmation. Without a terminal, add --yes.',
         revert(scope),
       ),
       command(

@@ -44,7 +44,7 @@ FILES = {
 # and after "settings" only the assignments, in any order. $CLOSED is a port that refuses connections,
 # and $MUTE one that accepts them and never responds.
 STEPS = r"""
-kv del --prefix p/ -o json
+kv del --prefix p/ -o json --yes
 kv put c/a one
 kv put c/a two -o json
 kv put c/b @in.json --content-type application/json -o json
@@ -82,7 +82,7 @@ kv cp --prefix c/ copies/all/ --dry-run
 kv cp --prefix c/ copies/all/
 kv mv --prefix copies/all/ copies/moved/ -o json
 kv revert --prefix copies/ --to-revision 1 --dry-run
-kv del --prefix copies/ -o json
+kv del --prefix copies/ -o json --yes
 kv txn txn.json
 kv txn bad.json
 kv list
@@ -147,18 +147,18 @@ kv import keys --prefix f/dir/ -o json
 kv import in.env --prefix f/env/ --strict --dry-run -o json
 ? kv import missing.json
 kv put f/env/STALE old
-kv import in.env --prefix f/env/ --prune --dry-run --exit-code
-kv import in.env --prefix f/env/ --prune -o json
-kv del --prefix f/ -o json
+kv import in.env --prefix f/env/ --prune --dry-run --exit-code --yes
+kv import in.env --prefix f/env/ --prune -o json --yes
+kv del --prefix f/ -o json --yes
 
 LEASE= lease grant 86400
 kv put c/leased v --lease $LEASE -o json
 lease list $LEASE -o json
-lease end $LEASE
+lease end $LEASE --yes
 lease keep $LEASE
 lease list $LEASE
 lease grant never
-lease end $LEASE
+lease end $LEASE --yes
 lock job --ttl 600 -- sh -c 'env | grep ^RAFTKV_LOCK | sort > lock.out; exit 7'
 cat lock.out
 lock job -- no-such-program
@@ -181,9 +181,9 @@ queue work mail --count 1 --ttl 600 -- sh -c '(cat; echo; env | grep ^RAFTKV_JOB
 cat job.out
 queue list mail
 queue list mail -o json
-queue delete mail 2
+queue delete mail 2 --yes
 queue retry mail 9
-queue delete mail 9
+queue delete mail 9 --yes
 queue put mail three
 queue work mail --count 1 --ttl 600 --attempts 1 -- sh -c 'exit 3'
 queue list mail --state dead -o json
@@ -193,7 +193,7 @@ queue put post one --idempotency-key command-job
 queue put post one --idempotency-key command-job
 queue work post --count 1 --ttl 600 --drain 1m -- true
 queue put post later --delay 1d
-queue delete post 2
+queue delete post 2 --yes
 align
 
 role set team --read c/ --write c/w/ -o json
@@ -206,10 +206,10 @@ kv get c/a --token-file token
 kv put c/a no --token-file token
 RAFTKV_TOKEN_FILE=token kv put c/a no
 ? token generate
-token revoke 0123456789abcdef
-role delete none
+token revoke 0123456789abcdef --yes
+role delete none --yes
 role set ops --operator --admin c/ -o json
-role delete ops
+role delete ops --yes
 token create named --admin c/ --write w/ --rate 5 --issuer i --subject other -o json
 token create none --role none
 token hand-over nobody named
@@ -237,12 +237,12 @@ usage c/ --only prefixes -o json
 kv history c/a
 kv history c/a -o json
 head lease list
-member remove n9
+member remove n9 --yes
 member promote n9
 member demote n3 --dry-run -o json
 member add n4 --peer $CLOSED --client-url http://$CLOSED --dry-run -o json
 member add n2 --peer $CLOSED --client-url http://$CLOSED
-member remove n3 --dry-run -o json
+member remove n3 --dry-run -o json --yes
 ? member replace n3 --by n4 --peer $CLOSED --client-url http://$CLOSED --dry-run
 member replace n9 --by n4 --peer $CLOSED --client-url http://$CLOSED --dry-run
 member transfer-leader --to n9
@@ -259,7 +259,7 @@ ls bundle.tar.gz
 ? backup verify latest --from $STORE
 backup export c/a --from $STORE
 head snapshot list
-? backup revert c/a --to-revision 99999 --from $STORE
+? backup revert c/a --to-revision 99999 --from $STORE --yes
 snapshot inspect missing
 ? backup verify latest
 ? backup verify missing --from $STORE
@@ -321,7 +321,7 @@ settings hosts/n1/raftkv.service
 settings etcd-config -- --name n1 --listen-client-urls http://127.0.0.1:2379 --quota-backend-bytes 1073741824
 etcd-config -- --name n1 --unknown-flag
 ? etcd-config -- --name n1 --cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA
-kv del --all
+kv del --all --yes
 kv del --all --yes -o json
 # This counts bytes, so it comes when no lock is left, whose key has a random length.
 kv put c/a one

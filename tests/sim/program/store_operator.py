@@ -682,7 +682,7 @@ class StoreOperator(User):
         machine, connect = world.oracle.state_of(promise), partial(world.client, timeout_s=2.0)
         try:
             with redirect_stderr(io.StringIO()):
-                source = revert.Backup(machine, world.oracle.objects_at(promise.place), lambda: None)
+                source = revert.Backup(machine, world.oracle.objects_at(promise.place))
                 plan = await reverting._compare(connect, selection.Keys(), source, only_missing=False)
                 await writing.write_plan(connect, plan, source, outcome := writing.Outcome())
         except ClientError:

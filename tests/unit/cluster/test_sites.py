@@ -215,7 +215,7 @@ def test_replacing_a_learner_keeps_its_role(promoting, flags):
     quorum = {"voters": ["n1"], "learners": ["n2"], "quorum": 1, "reachable": 1, "tolerance": 0}
     change = reply({"before": quorum, "after": quorum, "dry_run": False})
     with cli.node(reply({"members": [learner]}), change, change) as fake:
-        result = cli.run_against(fake, "member", "replace", "n2", *flags)
+        result = cli.run_against(fake, "member", "replace", "n2", "--yes", *flags)
     assert json.loads(fake.requests[-1].body)["auto_promote"] == promoting
     assert ("stays a learner" in result.stderr) != promoting
 

@@ -29,7 +29,7 @@ def test_a_prune_frees_what_no_remaining_backup_needs(tmp_path, pinned):
     if pinned:
         saved.pin(first.snapshot, "audit")
 
-    assert run("snapshot", "prune", "--keep=1", "--from", saved.url).exit_code == 0
+    assert run("snapshot", "prune", "--yes", "--keep=1", "--from", saved.url).exit_code == 0
 
     assert sorted(objects.list_parts()) == [deleted] * pinned + [kept, being_saved]
 

@@ -226,8 +226,11 @@ def test_the_commands_that_change_a_store_print_json(source: Source, tmp_path: P
         created = document_of("backup", "create", "--endpoints", fake.url)
 
     assert created == {"id": "s9", "store": "file:///s", "stale": None}
-    assert document_of("snapshot", "prune", "--keep", 1, *store) == {"deleted": [older.id], "unfinished": 0}
-    assert document_of("backup", "remove-cluster", CLUSTER, *store) == {"removed": CLUSTER}
+    assert document_of("snapshot", "prune", "--yes", "--keep", 1, *store) == {
+        "deleted": [older.id],
+        "unfinished": 0,
+    }
+    assert document_of("backup", "remove-cluster", CLUSTER, "--yes", *store) == {"removed": CLUSTER}
     assert document_of("backup", "create-store", "--from", tmp_path, "--store-id", "e" * 32)["id"] == "e" * 32
 
 

@@ -18,6 +18,7 @@ import pytest
 from cluster.certificate_authority import LOCAL_HOSTS, make_all
 from cluster.cli import cli
 from cluster.commands import failures
+from cluster.commands.members.reconcile import Reconciliation
 from cluster.commands.output import preview
 from raftkv.api.wire.problems import TABLE
 from raftkv.client import Client
@@ -104,7 +105,7 @@ def test_not_found_exits_3(code: str) -> None:
     if code in ("no_such_route", "no_such_operation"):  # no command causes these
         return
     with node(problem(404, code)) as fake:
-        assert run_against(fake, "role", "delete", "on-call").exit_code == 3
+        assert run_against(fake, "role", "delete", "on-call", "--yes").exit_code == 3
 
 
 @pytest.mark.parametrize(
@@ -172,17 +173,35 @@ def test_doctor_uses_tls_for_the_local_cluster_if_a_ca_is_set(scheme: str, tmp_p
     assert used[0] == f"{scheme}://127.0.0.1:8400"
 
 
-@pytest.mark.usefixtures("terminal")
+DESTRUCTIVE_COMMANDS = [
+    ("kv", "del", "--all"),
+    ("kv", "rm", "--prefix", "tmp/"),
+    ("member", "remove", "n3"),
+    ("token", "revoke", "5f0d4c7a"),
+    ("lease", "end", "6d2f"),
+]
+
+
+@pytest.mark.parametrize("stdin", [b"", b"n\n", b"y\n"])
 @pytest.mark.parametrize(
     "command",
     [
-        ("kv", "del", "--all"),
-        ("kv", "rm", "--prefix", "tmp/"),
-        ("member", "remove", "n3"),
-        ("token", "revoke", "5f0d4c7a"),
-        ("lease", "end", "6d2f"),
+        *DESTRUCTIVE_COMMANDS,
+        ("role", "delete", "on-call"),
+        ("queue", "delete", "mail", "1"),
+        ("cluster", "values", "on"),
+        ("snapshot", "prune", "--keep=1"),
     ],
 )
+def test_without_a_terminal_no_input_is_consent(command: tuple[str, ...], stdin: bytes) -> None:
+    with node(Reply(200, b"{}")) as fake:
+        refused = run_against(fake, *command, stdin=stdin)
+    assert (refused.exit_code, "add --yes" in refused.stderr) == (2, True)
+    assert all(request.method == "GET" for request in fake.requests)
+
+
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize("command", DESTRUCTIVE_COMMANDS)
 def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> None:
     response = {"revision": 3, "deleted": 5, "more": False, "dry_run": False}
     current = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
@@ -195,15 +214,23 @@ def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> 
         assert sum(request.method != "GET" for request in fake.requests) == 2
 
 
-@pytest.mark.usefixtures("terminal")
-def test_member_list_prompts_before_removing_omitted_members() -> None:
-    listed = ("--member", "n1=10.0.0.1:8401,http://10.0.0.1:8400")
-    with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
+@pytest.mark.parametrize(
+    ("names", "on_terminal", "code"), [("14", True, 1), ("14", False, 2), ("123", False, 0)]
+)
+def test_reconcile_changes_nothing_until_removals_are_confirmed(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, names: str, on_terminal: bool, code: int
+) -> None:
+    if on_terminal:
+        request.getfixturevalue("terminal")
+    listed = [f"--member=n{n}=10.0.0.{n}:8401,http://10.0.0.{n}:8400" for n in names]
+    monkeypatch.setattr(Reconciliation, "_ask_leader", lambda _: [each | VOTER for each in MEMBERS])
+    with node(Reply(200, b"{}")) as fake:
         result = run_against(fake, "member", "reconcile", *listed, stdin=b"n\n")
-    assert (result.exit_code, "Remove n2, n3 from the cluster?" in result.stderr) == (1, True)
-    assert [request.method for request in fake.requests] == ["GET"]
+    assert (result.exit_code, "Remove n2, n3 from the cluster?" in result.stderr) == (code, bool(code))
+    assert fake.requests == []
 
 
+VOTER = {"role": "follower", "reachable": True}
 MEMBERS = [
     {"name": f"n{n}", "peer": f"10.0.0.{n}:8401", "client_url": f"http://10.0.0.{n}:8400"} for n in (1, 2, 3)
 ]
@@ -225,14 +252,14 @@ def test_no_member_is_removed_if_its_replacement_cannot_be_added(
     words: tuple[str, ...], message: str
 ) -> None:
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
-        result = run_against(fake, "member", "replace", "n2", *words)
+        result = run_against(fake, "member", "replace", "n2", "--yes", *words)
     assert (result.exit_code, message in result.stderr) == (2, True), result.stderr
     assert {request.method for request in fake.requests} <= {"GET"}
 
 
 @pytest.mark.parametrize(
     "words",
-    [("add", "n4", "--peer=h4:1", "--client-url=http://h4:2"), ("remove", "n3")],
+    [("add", "n4", "--peer=h4:1", "--client-url=http://h4:2"), ("remove", "n3", "--yes")],
     ids=["add", "remove"],
 )
 @pytest.mark.parametrize(
@@ -256,7 +283,7 @@ def test_a_member_is_not_replaced_through_itself_alone(monkeypatch: pytest.Monke
 
     monkeypatch.setattr("raftkv.client.SyncClient.cluster", members)
     with node() as fake:
-        result = run_against(fake, "member", "replace", "n2")
+        result = run_against(fake, "member", "replace", "n2", "--yes")
     assert (result.exit_code, "give another member" in result.stderr, fake.requests) == (2, True, [])
 
 
@@ -267,17 +294,12 @@ def test_unfinished_replacement_explains_how_to_resume() -> None:
         Reply(200, json.dumps(removed).encode()),
         problem(503, "draining"),
     ) as fake:
-        result = run_against(fake, "member", "replace", "n2", "--by", "n4")
+        result = run_against(fake, "member", "replace", "n2", "--yes", "--by", "n4")
     assert result.exit_code == 5
     next_command = (
         "raftkv member add n4 --peer 10.0.0.2:8401 --client-url http://10.0.0.2:8400 --auto-promote"
     )
     assert next_command in result.stderr
-
-
-def test_scripts_are_not_prompted() -> None:
-    with node(Reply(200, b'{"revision": 3, "deleted": 5, "more": false}')) as fake:
-        assert run_against(fake, "kv", "del", "--all").exit_code == 0
 
 
 @pytest.mark.usefixtures("terminal")
@@ -465,11 +487,13 @@ def test_prefix_delete_repeats_until_nothing_is_left() -> None:
     more = Reply(200, b'{"revision": 3, "deleted": 10000, "more": true}')
     last = Reply(200, b'{"revision": 4, "deleted": 5, "more": false}')
     with node(more, last) as fake:
-        result = run_against(fake, "kv", "del", "--prefix", "tmp/")
+        result = run_against(fake, "kv", "del", "--prefix", "tmp/", "--yes")
     assert result.stdout == "revision 4  deleted 10005\n"
     assert fake.requests[0].target == "/v1/kv?prefix=tmp%2F"
     with node(more, problem(503, "draining")) as fake:
-        assert "10000 keys were deleted before that" in run_against(fake, "kv", "del", "--all").stderr
+        assert (
+            "10000 keys were deleted before that" in run_against(fake, "kv", "del", "--all", "--yes").stderr
+        )
 
 
 def test_incr_prints_the_sum() -> None:

@@ -96,7 +96,7 @@ def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
     empty = Reply(200, b'{"items": [], "next_cursor": null}')
     with node(Reply(200, b'{"cluster_id": "other"}'), empty) as fake:
         result = run_against(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
-    assert (result.exit_code, "--yes to write it anyway" in result.stderr) == (2, True), result.stderr
+    assert (result.exit_code, "belongs to another cluster" in result.stderr) == (2, True), result.stderr
     assert {request.method for request in fake.requests} == {"GET"}
 
 
