@@ -35,6 +35,36 @@ pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("patient_take")
 CLAIM = "mail/taken/000000000001"
 
 
+async def test_a_job_that_is_written_again_while_it_runs_runs_again(client: Client) -> None:
+    queue = client.queue("mail")
+    await client.put("mail/jobs/order-17", "Old Street")
+    async with queue.take():
+        await client.put("mail/jobs/order-17", "New Street")
+    async with queue.take(timeout_s=0) as job:
+        assert (job.value, job.attempt) == (b"New Street", 1)
+    assert await keys(client) == []
+
+
+async def test_a_retry_does_not_overwrite_a_job_that_is_written_meanwhile(
+    client: Client, monkeypatch
+) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await client.put("mail/jobs/order-17", "old")
+    await fail(queue)
+    requeue = queue._requeue
+
+    async def write_first(*arguments: object) -> bool:
+        await client.put("mail/jobs/order-17", "new")
+        return await requeue(*arguments)
+
+    monkeypatch.setattr(queue, "_requeue", write_first)
+    await queue.retry("order-17")
+    assert [(job.state, job.value) for job in await list_jobs(queue)] == [
+        ("ready", b"old"),
+        ("ready", b"new"),
+    ]
+
+
 async def test_one_worker_gets_the_jobs_in_order(client: Client) -> None:
     queue = client.queue("mail")
     ids = [await queue.put(str(number)) for number in range(20)]

@@ -318,8 +318,9 @@ class JobRequest:
         except Forbidden:  # Leave the job to a worker that may write the dead letters.
             await _despite_shortage(self._propose, self._undoing(claimed))
             raise
-        if not applied.result.failed:
-            self.dead_letters.append((claimed, claimed.attempt - 1))
+        if isinstance(applied.result, JobFinished):
+            if applied.result.state == "dead":  # Otherwise it was deleted or written again meanwhile.
+                self.dead_letters.append((claimed, claimed.attempt - 1))
         elif not isinstance(applied.result, ClaimLost):
             # The dead letters are full. Delay this job, so that it does not block the queue.
             delay_ms = DEAD_LETTER_RETRY_MS

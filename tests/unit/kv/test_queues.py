@@ -31,6 +31,8 @@ from raftkv.kv.operations.queues import (
 from raftkv.kv.operations.values import TrimHistory
 from raftkv.kv.queue_allowance import ALLOWANCE_KEYS
 from raftkv.kv.quotas import BeyondQuota, PrefixQuota
+from raftkv.levels import LEVEL_MIN
+from raftkv.raft.protocol import PROTOCOL
 from tests.support.seeds import seeds
 from tests.unit.kv.logs import shrink_steps
 from tests.unit.kv.stored_log import VALUE, Log
@@ -52,8 +54,9 @@ def txn(*steps: op.Step) -> op.Transaction:
 class Queue(Log):
     """A machine with a queue. `finish` ends the latest claim."""
 
-    def __init__(self, jobs: int = 0, name: bytes = b"q") -> None:
+    def __init__(self, jobs: int = 0, name: bytes = b"q", level: int = PROTOCOL) -> None:
         super().__init__()
+        self(op.BeginTerm(1000, 1 << 40, 1 << 40, 0, cluster_level=level))
         self.name, self.is_out_of_space, self._leases = name, False, count(1)
         for _ in range(jobs):
             self(AddJob(name, b"job"))
@@ -179,6 +182,71 @@ def test_a_job_that_was_deleted_while_it_ran_leaves_no_keys(ending: type) -> Non
     queue.claim()
     queue(op.Delete(key("jobs", 1)))
     assert queue.finish(ending, error=b"why", attempts_max=1).state == "completed"
+    assert list(queue.contents()) == [b"q/last"]
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("is_deleted_first", [False, True])
+@pytest.mark.parametrize(
+    ("ending", "fields", "state"),
+    [
+        (CompleteJob, {}, "completed"),
+        (FailJob, {"error": b"why", **BACKOFF}, "ready"),
+        (FailJob, {"error": b"why", "attempts_max": 1}, "ready"),
+        (ReleaseJob, {"error": b"why"}, "ready"),
+        (ReleaseJob, {"error": b"why", "attempts_max": 1}, "ready"),
+    ],
+)
+def test_a_job_that_is_written_during_an_attempt_runs_as_a_new_one(
+    ending: type, fields: dict, state: str, is_deleted_first: bool, is_full: bool
+) -> None:
+    queue = Queue(1)
+    queue(op.Put(key("attempts", 1), b"5"))
+    queue.claim()
+    queue(txn(*[op.Delete(key("jobs", 1))] * is_deleted_first, op.Put(key("jobs", 1), b"new")))
+    if is_full:
+        queue.limit("keys")
+    assert queue.finish(ending, **fields).state == state
+    assert (queue.contents(), queue.machine.leases.count) == ({key("jobs", 1): b"new", b"q/last": b"1"}, 0)
+    assert (queue.claim(), queue.claimed.attempt, queue.finish().state) == (1, 1, "completed")
+    assert list(queue.contents()) == [b"q/last"]
+
+
+@pytest.mark.parametrize("past", ["killed", "failed", "dead"])
+def test_a_job_inherits_no_attempt_from_an_earlier_one_of_its_name(past: str) -> None:
+    queue = Queue(1)
+    queue.claim()
+    if past == "killed":
+        queue(op.EndLease(queue.lease))
+    else:
+        queue.finish(FailJob, error=b"why", attempts_max=int(past == "dead"))
+    queue(op.Put(key("jobs", 1), b"new"))
+    assert (queue.claim(), queue.claimed.attempt, queue.claimed.previous_error) == (1, 1, b"")
+    queue.finish(FailJob, error=b"again")
+    assert (queue.claim(), queue.claimed.attempt, queue.claimed.previous_error) == (1, 2, b"again")
+
+
+def test_an_imported_job_keeps_its_attempts() -> None:
+    queue = Queue()
+    for folder, value in (("attempts", b"3"), ("errors", b"why"), ("jobs", b"job")):
+        queue(op.Put(key(folder, 1), value))
+    assert (queue.claim(), queue.claimed.attempt, queue.claimed.previous_error) == (1, 4, b"why")
+
+
+def test_a_job_that_is_offloaded_while_it_runs_is_still_completed() -> None:
+    queue = Queue(1)
+    queue.claim()
+    queue(TrimHistory(queue.machine.revision))
+    assert queue(queue.moves(key("jobs", 1))).count == 1
+    queue.finish()
+    assert list(queue.contents()) == [b"q/last"]
+
+
+def test_the_logs_of_earlier_levels_complete_a_job_whatever_its_revision() -> None:
+    queue = Queue(1, level=LEVEL_MIN)
+    queue.claim()
+    queue(op.Put(key("jobs", 1), b"new"))
+    queue.finish()
     assert list(queue.contents()) == [b"q/last"]
 
 
@@ -398,6 +466,8 @@ def test_results_depend_on_neither_indexes_nor_restarts_whatever_the_keys_contai
     for name, keys in (("ALLOWANCE_KEYS", 8), ("RETRY_KEYS", 5), ("DEAD_LETTER_KEYS", 2)):
         monkeypatch.setattr(commands, name, keys)
     rng, busy, restarting = Random(seed), Log(20), Log(20)
+    for log in (busy, restarting):
+        log(op.BeginTerm(20, 1 << 40, 1 << 40, 0, cluster_level=PROTOCOL))
     claims = dict.fromkeys(range(1, 6), (b"q", 0))
     for step in range(400):
         name, lease = rng.choice(NAMES), rng.choice(list(claims))
