@@ -42,7 +42,7 @@ class _Outcome(Enum):
 
 
 class _Report(Enum):
-    """What has become of the request that sends the outcome. Unless it is DONE, `close` revokes the lease."""
+    """What has become of the request that sends the outcome. Unless it is DONE, `close` ends the claim."""
 
     PENDING = auto()  # It has not been sent, or its sender was interrupted.
     GIVEN_UP = auto()  # It has failed, and is not sent again.
@@ -96,11 +96,13 @@ class JobAttempt:
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False)) from None
         self._report = _Report.DONE
 
-    async def close(self) -> None:
-        """If the caller was interrupted before or after the handler ran, this briefly tries to tell the
-        cluster so. Otherwise an attempt that never started would count, or a finished job would run again."""
+    async def close(self, release_s: float = CANCELLED_S) -> None:
+        """If the caller was interrupted after the handler ran, this briefly tries to send the outcome, or a
+        finished job would run again. It waits up to `release_s` for the release of a job that never started.
+        Revoking that job's lease would count the attempt, and could overtake the release."""
+        has_finished = self._outcome in (_Outcome.FAILED, _Outcome.SUCCEEDED)
         try:
-            if self._report is _Report.PENDING and self._outcome is not _Outcome.INTERRUPTED:
+            if self._report is _Report.PENDING and has_finished:
                 async with asyncio.timeout(CANCELLED_S):
                     await self._send_outcome(None)
                 self._report = _Report.DONE
@@ -112,8 +114,11 @@ class JobAttempt:
             report, self._report = self._report, _Report.DONE
             self.lease.note_end()
             self.lease.pause()
-            if report is not _Report.DONE:
-                await self.lease.revoke(is_late=report is _Report.OVERDUE)
+            is_late = report is _Report.OVERDUE
+            if report is not _Report.DONE and self._outcome is _Outcome.NOT_STARTED:
+                await self._protocol.give_back(self.lease.id, self.claim, 0 if is_late else release_s)
+            elif report is not _Report.DONE:
+                await self.lease.revoke(is_late=is_late)
 
     async def _send_with_retries(
         self, should_retry: Callable[[ClientError], bool], complete: _Complete | None

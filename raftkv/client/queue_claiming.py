@@ -78,7 +78,7 @@ class Claimer:
             async with self._silence_timeout(until, lease):
                 claimed = await self._claim_with_polling(lease, early, until)
         except asyncio.CancelledError:
-            await self.protocol.cancel(lease.id)
+            await self.protocol.give_back(lease.id, early)
             raise
         except (OutcomeUnknown, Unavailable) as error:
             was_arriving = lease.is_renewing
@@ -86,7 +86,7 @@ class Claimer:
                 # This attempt counts, or a job whose download always breaks off would block the queue.
                 await lease.revoke(is_late=True)
             else:
-                await self.protocol.cancel(lease.id, is_late=True)
+                await self.protocol.give_back(lease.id, early, wait_s=0)
             raise
         if claimed is None:
             raise QueueEmpty(transient("queue_empty", f"the queue {self.name} has no job that is ready"))
@@ -135,7 +135,7 @@ class Claimer:
             ending = self.protocol.complete(claim)
         except (ClientError, asyncio.CancelledError) as error:
             if not (isinstance(error, ClientError) and is_unreadable(error)):
-                await self.protocol.release_briefly(claim)
+                await self.protocol.give_back(claim.lease, claim)
                 raise
             log.warning("job_lost key=%r reason=%s", claim.keys.job, error)
             end = self._postpone if may_be_intact(error) else self.protocol.fail
@@ -148,7 +148,7 @@ class Claimer:
         try:
             await self.protocol.postpone(claim, error)
         except ClientError as rejection:  # For example, a quota has no space for the delay.
-            await self.protocol.release_briefly(claim)
+            await self.protocol.give_back(claim.lease, claim)
             raise Unavailable(transient("store_unavailable", error)) from rejection
 
     async def _download(self, key: str, lease: JobLease) -> bytes:
