@@ -31,7 +31,7 @@ Json = dict[str, Any]
 BINARY: Final = "application/octet-stream"  # the default content type
 
 # The fields of operations and comparisons that hold keys, each as text or as NAME_base64.
-_KEY_FIELDS: Final = ("key", "prefix", "start", "end")
+_KEY_FIELDS: Final = ("key", "prefix", "start", "end", "queue")
 _SHORT_VALUE_BYTES_MAX: Final = 1024  # up to this size, it isn't worth comparing the two forms of a value
 
 

@@ -19,6 +19,7 @@ from raftkv.client import (
     Client,
     Compare,
     Delete,
+    Enqueue,
     JobStatus,
     LockLost,
     NotFound,
@@ -63,6 +64,26 @@ async def test_a_retry_does_not_overwrite_a_job_that_is_written_meanwhile(
         ("ready", b"old"),
         ("ready", b"new"),
     ]
+
+
+async def test_a_transaction_adds_the_jobs_of_its_branch_once(client: Client) -> None:
+    is_new, key = Compare("mail/order", "exists", "==", False), uuid4()
+    steps = [Put("mail/order", ""), Enqueue("mail", b"\xff"), Enqueue("mail", "later", timedelta(hours=1))]
+    for _ in range(2):
+        done = await client.txn([is_new], steps, idempotency_key=key)
+        assert [each["id"] for each in done.responses[1:]] == [1, 2]
+    assert not (await client.txn([is_new], steps)).succeeded
+    assert await list_jobs(client.queue("mail")) == [
+        JobStatus(1, "ready", 0, "", b"\xff"),
+        JobStatus(2, "delayed", 0, "", b"later"),
+    ]
+
+
+def test_the_command_line_adds_a_job_in_a_transaction(raftkv_node) -> None:
+    document = '{"success": [{"enqueue": {"queue": "mail", "json": {"key": 1}, "delay": "1h"}}]}'
+    result = CliRunner().invoke(cli, ["--endpoints", raftkv_node.url, "kv", "txn", "-"], input=document)
+    assert json.loads(result.stdout)["responses"][0]["id"] == 1
+    assert list(raftkv_node.client.queue("mail").jobs()) == [JobStatus(1, "delayed", 0, "", b'{"key":1}')]
 
 
 async def test_one_worker_gets_the_jobs_in_order(client: Client) -> None:

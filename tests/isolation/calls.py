@@ -325,6 +325,8 @@ class Generator:
         def step() -> Fields:
             if self._chance(0.15):
                 return {"txn": self._transaction()}
+            if self._chance(0.1):
+                return {"enqueue": {"queue": self._queue(), "value": "job"} | self._some(delay=TTL_S)}
             if self._chance(0.3):
                 return {self._any("get", "delete"): self._range() | {"limit": 2}}
             return dict([self._operation()])

@@ -26,6 +26,8 @@ from raftkv.errors import RaftkvError
 from raftkv.kv import command, operations
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Step
+from raftkv.kv.operations.operation import ALL_KEYS
+from raftkv.kv.operations.queues import Enqueue, EnqueueDelayed
 from raftkv.kv.quotas import BeyondQuota, PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Token
 from raftkv.raft import applier
@@ -46,7 +48,7 @@ Amounts = dict[tuple[bytes | str, str], int]  # by owner and resource
 
 
 def recount(machine: Machine) -> Amounts:
-    items = machine.scan(b"q/", b"q0", len(KEYS))
+    items = machine.scan(b"q/", b"q0", ALL_KEYS)
     amounts: Amounts = {}
     for prefix in PREFIXES:
         sizes = [len(item.key) + item.size for item in items if item.key.startswith(prefix)]
@@ -81,7 +83,7 @@ def any_command(rng: random.Random) -> Command:
     prefix_quota = PrefixQuota(rng.choice((None, 0, 40, 90, 200)), rng.choice((None, 1, 3, 6)))
     choices: list[tuple[int, Command]] = [
         (20, any_step(rng)),
-        (10, operations.Transaction((), tuple(any_step(rng) for _ in range(rng.randint(1, 5))), ())),
+        (10, operations.Transaction((), tuple(any_step_or_job(rng) for _ in range(rng.randint(1, 5))), ())),
         (1, operations.DeletePrefix(prefix, rng.randint(1, 5))),
         (5, operations.GrantOwnedLease(ttl_ms, lease, owner=token)),
         (3, operations.OwnedClaim(rng.choice(KEYS), b"me", lease=lease, ttl_ms=ttl_ms, owner=token)),
@@ -111,6 +113,12 @@ def any_step(rng: random.Random) -> Step:
         operations.DeleteRange(start, end, rng.randint(1, 4)),
     )
     return rng.choice(steps)
+
+
+def any_step_or_job(rng: random.Random) -> Step:
+    queue = rng.choice(PREFIXES).removesuffix(b"/")
+    jobs = Enqueue(queue, b"job"), EnqueueDelayed(queue, b"job", delay_ms=100)
+    return rng.choice(jobs) if rng.random() < 0.1 else any_step(rng)
 
 
 class QuotaWorld(BackupWorld):
@@ -183,7 +191,7 @@ def _propose(process: NodeProcess, each: Command) -> None:
 
 
 def _content(machine: Machine) -> object:
-    return machine.revision, machine.scan(b"q/", b"q0", len(KEYS)), [lease.id for lease in machine.leases]
+    return machine.revision, machine.scan(b"q/", b"q0", ALL_KEYS), [lease.id for lease in machine.leases]
 
 
 def run_quotas(seed: int, nodes: int = 3) -> Result:

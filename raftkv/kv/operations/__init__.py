@@ -39,7 +39,7 @@ from raftkv.kv.operations.locks import AbandonLock, ClaimLock, OwnedClaim, Relea
 from raftkv.kv.operations.operation import Condition, Idempotency
 from raftkv.kv.operations.outcomes import ExpireOutcomes
 from raftkv.kv.operations.put import LeasedPut, Put
-from raftkv.kv.operations.queues import QueueCommands
+from raftkv.kv.operations.queues import Enqueue, EnqueueDelayed, QueueCommands
 from raftkv.kv.operations.quotas import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.tokens import (
     CreateIdentityToken,
@@ -107,7 +107,7 @@ __all__ = [
 KeyWrites = Put | LeasedPut | Delete | Append | ExpiringAppend | Increment | ExpiringIncrement | Touch
 
 # The operations allowed in a transaction.
-Step = KeyWrites | DeleteRange | Get | GetRange | RangeTransaction
+Step = KeyWrites | DeleteRange | Get | GetRange | RangeTransaction | Enqueue | EnqueueDelayed
 
 # The commands allowed in a log entry.
 Command = (

@@ -95,20 +95,32 @@ class PendingWrites(dict[Key, int]):
     each write notes its size here, whichever branch it is in, and each read adds the notes for its keys.
     """
 
-    __slots__ = ("_ordered", "_range_keys", "machine")
+    __slots__ = ("_folders", "_ordered", "_range_keys", "machine")
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self._range_keys = 0  # in the ranges so far; counting stops above `RANGE_KEYS_MAX`
         self._ordered: list[Key] = []  # the noted keys, sorted; `_noted_within` brings it up to date
+        self._folders: set[Key] = set()  # See `note_in`.
 
     def note(self, key: Key, size_bytes: int) -> None:
         self[key] = self.get(key, 0) + size_bytes
 
+    def note_in(self, folder: Key, size_bytes: int) -> None:
+        """Notes a write to a key whose last part is not known yet. It counts for every read in the folder."""
+        self._folders.add(folder)
+        self.note(folder, size_bytes)
+
+    def _noted_in_folder_of(self, key: Key) -> int:
+        if not self._folders:
+            return 0
+        folder = key[: key.rfind(b"/") + 1]
+        return self[folder] if folder in self._folders and folder != key else 0
+
     def key_bytes(self, key: Key) -> int:
         """Returns an upper bound on the key's size at this point of the transaction."""
-        stored = self.machine.lookup(key)
-        return self.get(key, 0) + (0 if stored is None else len(stored) + record.offloaded_bytes(stored))
+        stored, noted = self.machine.lookup(key), self.get(key, 0) + self._noted_in_folder_of(key)
+        return noted + (0 if stored is None else len(stored) + record.offloaded_bytes(stored))
 
     def range_bytes(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
@@ -117,7 +129,7 @@ class PendingWrites(dict[Key, int]):
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
-        noted = 0 if keys_only else self._noted_within(start, end)
+        noted = 0 if keys_only else self._noted_within(start, end) + self._noted_in_folder_of(start)
         has_many_keys = self._range_keys > RANGE_KEYS_MAX and limit > 0
         if not has_many_keys or limit <= _MEASURED_KEYS_MAX:  # few enough keys to measure exactly
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)

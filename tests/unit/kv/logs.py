@@ -20,7 +20,16 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import get, users, values
 from raftkv.kv.operations.compare import CompareOperator, CompareTarget, RangeTarget
 from raftkv.kv.operations.operation import ALL_KEYS
-from raftkv.kv.operations.queues import AddDelayedJob, AddJob, ClaimJob, CompleteJob, FailJob, ReleaseJob
+from raftkv.kv.operations.queues import (
+    AddDelayedJob,
+    AddJob,
+    ClaimJob,
+    CompleteJob,
+    Enqueue,
+    EnqueueDelayed,
+    FailJob,
+    ReleaseJob,
+)
 from raftkv.kv.operations.tokens import HandOverTokens, Transfer, TransferTokens
 from raftkv.kv.quotas import PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Grant, IdentityToken, Permission, Role, Token, User
@@ -110,6 +119,10 @@ TOPICS = {
         op.Transaction,
     ),
     "delayed_jobs": (AddJob, AddDelayedJob, ClaimJob, CompleteJob, op.EndLease, op.SetPrefixQuota),
+    "jobs_in_transactions": (
+        *(op.Transaction, ClaimJob) * 3,
+        *(CompleteJob, FailJob, op.EndLease, op.SetPrefixQuota),
+    ),
     "restored_locks": (*LEASES, *CLAIMS * 2, op.StopRenewals, AddJob, ClaimJob, CompleteJob),
     "objects": (*PUTS, op.DeleteRange, *UPLOADS, *get_args(values.ValueCommands)),
 }
@@ -149,6 +162,7 @@ class _Writer:
     def __init__(self, topic: str) -> None:
         self.machine, self.log, self.time_ms = Machine(), [], 0
         self._random = Random(topic).random  # Only this method is guaranteed to keep its sequence.
+        self._steps = (*STEPS, *(Enqueue, EnqueueDelayed) * 8) if topic == "jobs_in_transactions" else STEPS
         self._store: dict[bytes, bytes] = {}
         if topic == "before_level_5":
             self.apply(1, op.KeepHistory(30, 1 << 20, 1 << 30, 0))
@@ -252,7 +266,7 @@ class _Writer:
         return self.pick(*[(0, 0)] * 4, (self._revision(), 0), (0, self._revision()))
 
     def _success(self) -> tuple:
-        return self._some(*STEPS, counts=(1, 2, 3))
+        return self._some(*self._steps, counts=(1, 2, 3))
 
     _create_revisions, _failure = _mod_revisions, _success
 

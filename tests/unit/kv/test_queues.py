@@ -15,13 +15,15 @@ from raftkv.kv.image import Layout
 from raftkv.kv.operations import queues as commands
 from raftkv.kv.operations.increment import NotANumber
 from raftkv.kv.operations.leases import LeaseRefused
-from raftkv.kv.operations.operation import ALL_KEYS, Sizes
+from raftkv.kv.operations.operation import ALL_KEYS, PendingWrites, Sizes
 from raftkv.kv.operations.queues import (
     AddDelayedJob,
     AddJob,
     ClaimJob,
     ClaimLost,
     CompleteJob,
+    Enqueue,
+    EnqueueDelayed,
     FailJob,
     JobClaimed,
     NoJobReady,
@@ -271,6 +273,52 @@ def test_a_job_is_added_with_its_delay_or_not_at_all(keys_max, leases_max, fits,
     assert (len(queue.contents()), queue.machine.leases.count) == ((3, 1) if fits else (0, 0))
 
 
+def test_a_transaction_adds_jobs_as_the_commands_of_the_queue_do() -> None:
+    alone, together = Queue(1), Queue(1)
+    ids = [alone(AddDelayedJob(b"q", b"later", delay_ms=HOUR_MS)).id, alone(AddJob(b"q", b"now")).id]
+    nested = op.RangeTransaction((), (Enqueue(b"q", b"now"),), ())
+    done = together(txn(EnqueueDelayed(b"q", b"later", delay_ms=HOUR_MS), nested))
+    assert [done.responses[0].id, done.responses[1].responses[0].id] == ids == [2, 3]
+    together.reload()
+    assert together.contents() == alone.contents()
+    assert [together.claim() for _ in range(3)] == [1, 3, None]
+    together(op.EndLease(together.machine.get(key("taken", 2)).lease))
+    assert together.claim() == 2
+
+
+@pytest.mark.parametrize("cause", ["a later step", "the counter", "a quota", "the lease limit"])
+def test_a_rejected_transaction_leaves_no_job_and_no_delay(cause: str, monkeypatch) -> None:
+    queue = Queue()
+    queue(op.Put(b"n", b"x" if cause == "a later step" else b"0"))
+    queue(op.Put(b"r/last", b"x" if cause == "the counter" else b"0"))
+    queue(op.SetPrefixQuota(b"q/", PrefixQuota(keys=3 if cause == "a quota" else 4)))
+    if cause == "the lease limit":
+        monkeypatch.setattr("raftkv.kv.operations.leases.LEASES_MAX", 0)
+    before = queue.contents(), queue.machine.revision, 0
+    jobs = Enqueue(b"q", b""), EnqueueDelayed(b"q", b"", delay_ms=HOUR_MS), Enqueue(b"r", b"")
+    assert queue(txn(*jobs, op.Increment(b"n", 1))).failed
+    assert (queue.contents(), queue.machine.revision, queue.machine.leases.count) == before
+    assert_totals(queue.machine)
+
+
+def test_a_transaction_can_make_space_for_its_job() -> None:
+    queue = Queue(1)
+    queue(op.SetPrefixQuota(b"q/", PrefixQuota(keys=2)))
+    assert queue(txn(Enqueue(b"q", b""), op.Delete(key("jobs", 1)))).responses[0].id == 2
+    assert_totals(queue.machine)
+
+
+def test_the_estimates_of_a_transaction_cover_its_job() -> None:
+    machine, job = Queue().machine, Enqueue(b"q", VALUE)
+    assert txn(job, op.Delete(key("jobs", 0))).growth(Sizes(machine)) > len(VALUE)
+    for read in (
+        op.Get(key("jobs", 1)),
+        *(op.GetRange(start, None, 9, 1 << 20) for start in (b"q", b"q/jobs/0")),
+    ):
+        assert txn(job, read).response_bytes(PendingWrites(machine)) > len(VALUE)
+    assert txn(job, op.Get(b"q/other")).response_bytes(PendingWrites(machine)) == 0
+
+
 WORKER_READS, WORKER_WRITES = "jobs/ taken/ attempts/ errors/", "taken/ fence/ attempts/ errors/"
 
 
@@ -279,6 +327,8 @@ WORKER_READS, WORKER_WRITES = "jobs/ taken/ attempts/ errors/", "taken/ fence/ a
     [
         (AddJob(b"q", b""), "last", "last jobs/"),
         (AddDelayedJob(b"q", b""), "last", "last jobs/ taken/"),
+        (txn(Enqueue(b"q", b"")), "last", "last jobs/"),
+        (txn(EnqueueDelayed(b"q", b"")), "last", "last jobs/ taken/"),
         (ClaimJob(b"q", HOUR_MS, lease=1), WORKER_READS, WORKER_WRITES),
         (CompleteJob(b"q", 1, lease=1), WORKER_READS, f"{WORKER_WRITES} jobs/"),
         (FailJob(b"q", 1, lease=1), WORKER_READS, WORKER_WRITES),
@@ -446,6 +496,11 @@ def random_edit(rng: Random) -> op.Step:
     return rng.choice((op.Put(edited, value), op.Delete(edited), leased) * 2 + others)
 
 
+def random_step(rng: Random) -> op.Step:
+    name = rng.choice(NAMES)
+    return rng.choice((*[random_edit(rng)] * 3, Enqueue(name, b"job"), EnqueueDelayed(name, b"job")))
+
+
 def ready_jobs(log: Log, name: bytes) -> list[bytes]:
     items = log.machine.scan(b"", None, ALL_KEYS)
     leased, folder = {item.key for item in items if item.lease}, name + b"/jobs/"
@@ -482,8 +537,8 @@ def test_results_depend_on_neither_indexes_nor_restarts_whatever_the_keys_contai
                 ReleaseJob(*failure, **options),
                 op.EndLease(lease),
                 txn(
-                    random_edit(rng),
-                    random_edit(rng),
+                    random_step(rng),
+                    random_step(rng),
                     op.Delete(b"a", op.Condition(exists=rng.random() < 0.5)),
                 ),
                 op.SetPrefixQuota(

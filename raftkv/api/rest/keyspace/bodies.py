@@ -23,6 +23,7 @@ from raftkv.errors import BadRequest
 from raftkv.kv.operations import Step
 from raftkv.kv.operations.operation import Condition, KeyOperation
 from raftkv.kv.operations.parameter import Parameter
+from raftkv.kv.queues import JobKeys, number_of
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 T = TypeVar("T")
@@ -31,6 +32,7 @@ Number = int | UnsetType
 Ttl = str | int | float | UnsetType  # a string with a unit, or seconds
 
 TOP_LEVEL: Final = ""  # the place of the whole body
+_LONGEST_LEASE: Final = (1 << 63) - 1
 _NULL: Final = msgspec.Raw(b"null")
 
 # The operations on a single key that requests can name.
@@ -177,7 +179,7 @@ def parse_key(body: KeyBody, at: str, limits: Limits) -> bytes:
     return check_key(key, f"{at}.key", limits)
 
 
-def optional_bytes(body: KeyBody, name: str, at: str) -> bytes | None:
+def optional_bytes(body: StrictBody, name: str, at: str) -> bytes | None:
     """Returns a key or prefix given as text or in base64, or None if it is absent."""
     text, encoded = getattr(body, name), getattr(body, f"{name}_base64")
     if encoded is UNSET:
@@ -196,6 +198,13 @@ def decode_json(decoder: msgspec.json.Decoder[T], body: bytes, what: str, allowe
         return decoder.decode(body.removeprefix(BOM_UTF8))
     except (msgspec.MsgspecError, RecursionError) as error:
         raise BadRequest(_explain(error, what, body, allowed)) from error
+
+
+def check_queue_name(queue: bytes, what: str, limits: Limits, lease: int = _LONGEST_LEASE) -> None:
+    """Rejects a name that would make one of a job's keys exceed the key size limit, once the job is claimed
+    under the lease. By default, any worker must be able to claim it."""
+    longest_key = JobKeys(queue, number_of(0)).fence(lease)
+    check_key(longest_key, f"{what}, including the suffix of a job's keys", limits)
 
 
 def check_utf8(body: bytes, what: str) -> None:

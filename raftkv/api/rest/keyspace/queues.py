@@ -31,12 +31,12 @@ from raftkv.api.pipeline.request import (
     reject_conditions,
     reject_encoding,
 )
+from raftkv.api.rest.keyspace.bodies import check_queue_name
 from raftkv.api.rest.keyspace.locks import implicit_lease
 from raftkv.api.rest.schemas import queues as schemas
 from raftkv.api.wire.parsing import (
     TTL_MS_MAX,
     body_too_large,
-    check_key,
     check_value,
     lease_of,
     parse_ttl_ms,
@@ -53,13 +53,12 @@ from raftkv.kv.operations.queues import (
     JobClaimed,
     ReleaseJob,
 )
-from raftkv.kv.queues import JobKeys, id_of, number_of
+from raftkv.kv.queues import JobKeys, id_of
 from raftkv.model import Result, key_fields
 
 ATTEMPTS_DEFAULT: Final = 10
 # On a slow link, a larger job would hold up the response that confirms the previous job's completion.
 NEXT_VALUE_BYTES_MAX: Final = 64 << 10
-_LONGEST_LEASE: Final = (1 << 63) - 1
 
 _Attempts = Annotated[int, msgspec.Meta(ge=1, le=(1 << 31) - 1)]
 _DelayMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
@@ -115,7 +114,7 @@ def _decode_add(request: Request) -> RequestPlan:
     reject_encoding(request)
     if len(value) > limits.body_bytes_max:
         raise body_too_large(limits, len(value))
-    _check_name(request, queue, _LONGEST_LEASE)  # Any worker must be able to claim the job.
+    check_queue_name(queue, "query parameter queue", limits)
     return _plan(request, _adding(request, check_value(value, "body", limits)), 201)
 
 
@@ -201,7 +200,7 @@ def without_value(response: Response) -> Response:
 
 def _claiming(request: Request, body: ClaimJobBody | NextJobBody, queue: bytes) -> ClaimJob:
     ttl_ms, lease = parse_ttl_ms(body.ttl, "body.ttl"), _lease_for(request, body, queue)
-    _check_name(request, queue, lease)
+    check_queue_name(queue, "query parameter queue", request.limits, lease)
     return ClaimJob(queue, ttl_ms, request.caller.id, lease=lease)
 
 
@@ -274,9 +273,3 @@ def _required(request: Request, name: str) -> Any:
         )
         raise BadRequest(f"query parameter {name}: missing; expected {expected}")
     return request.query[name]
-
-
-def _check_name(request: Request, queue: bytes, lease: int) -> None:
-    """Rejects a queue name that would make one of a job's keys exceed the key size limit."""
-    longest_key = JobKeys(queue, number_of(0)).fence(lease)
-    check_key(longest_key, "query parameter queue, including the suffix of a job's keys", request.limits)

@@ -24,6 +24,8 @@ from raftkv.api.rest.keyspace.bodies import (
     KeyBody,
     StrictBody,
     Text,
+    Ttl,
+    check_queue_name,
     check_utf8,
     decode_json,
     key_operation,
@@ -31,14 +33,16 @@ from raftkv.api.rest.keyspace.bodies import (
     optional_bytes,
     parse_arguments,
     parse_key,
+    parse_value,
 )
-from raftkv.api.wire.parsing import decode_base64, lease_of, over_limit, quoted
+from raftkv.api.wire.parsing import decode_base64, lease_of, over_limit, parse_ttl_ms, quoted
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge
 from raftkv.kv.operations import RangeTransaction, Step, Transaction
 from raftkv.kv.operations.compare import Compare, CompareOperator, RangeCompare, RangeTarget
 from raftkv.kv.operations.operation import RangeOperation
 from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.kv.operations.queues import Enqueue, EnqueueDelayed
 from raftkv.kv.prefixes import prefix_end
 
 TRANSACTION_DEPTH_MAX = 8  # the limit on nested transactions
@@ -67,6 +71,18 @@ class CompareBody(_RangeBody, kw_only=True):
     base64: Text = UNSET
 
 
+class EnqueueBody(StrictBody):
+    """Adds a job to a queue, like `/v1/queues/add`. The job is in one of `value`, `base64` and `json`.
+    `delay` is the time until it becomes ready, such as `5m`. The response has the job's `id`."""
+
+    queue: Text = UNSET
+    queue_base64: Text = UNSET
+    value: Text = UNSET
+    base64: Text = UNSET
+    json: msgspec.Raw | UnsetType = UNSET
+    delay: Ttl = UNSET
+
+
 def _operation_body(name: str) -> type[msgspec.Struct]:
     """Returns the type of the operation's member in the body."""
     kind = ON_KEY[name]
@@ -76,7 +92,7 @@ def _operation_body(name: str) -> type[msgspec.Struct]:
     return defstruct(f"{kind.__name__}Body", members.values(), bases=(_RangeBody,))
 
 
-_OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY}
+_OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY} | {"enqueue": EnqueueBody}
 
 # One optional member for each operation, of which exactly one must be given. mypy cannot follow `defstruct`.
 if TYPE_CHECKING:
@@ -184,9 +200,21 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     payload, at = getattr(body, name), f"{at}.{name}"
     if name == "txn":
         return _transaction(payload, f"{at}.", limits, nested=True)
+    if name == "enqueue":
+        return _enqueue(payload, at, limits)
     if name in ON_RANGE:
         return _key_or_range_operation(name, payload, at, limits)
     return key_operation(name, payload, at, limits)
+
+
+def _enqueue(body: EnqueueBody, at: str, limits: Limits) -> Enqueue:
+    queue = optional_bytes(body, "queue", at)
+    if queue is None:
+        raise BadRequest(f"{at}: names no queue; expected queue or queue_base64")
+    check_queue_name(queue, f"{at}.queue", limits)
+    value, _ = parse_value(body.value, body.base64, body.json, None, at, limits)
+    delay_ms = 0 if isinstance(body.delay, UnsetType) else parse_ttl_ms(body.delay, f"{at}.delay", ms_min=0)
+    return EnqueueDelayed(queue, value, delay_ms=delay_ms) if delay_ms else Enqueue(queue, value)
 
 
 def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Limits) -> Any:
