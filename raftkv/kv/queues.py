@@ -116,7 +116,7 @@ class ReadyJobs:
         if len(found) >= count:
             return found
         extends_index, skipped = start <= unscanned, 0
-        for number in numbers_from(items, queue, max(start, unscanned)):
+        for number in names_from(items, queue + b"/jobs/", max(start, unscanned)):
             if _is_unclaimed(items, queue, number):
                 found.append(number)
                 extends_index = False
@@ -157,9 +157,8 @@ class ReadyJobs:
             copy.ready.copy_from(index.ready)
 
 
-def numbers_from(items: Table, queue: bytes, start: bytes) -> Iterator[bytes]:
-    """Yields the names in the folder of jobs, in order."""
-    folder = queue + b"/jobs/"
+def names_from(items: Table, folder: Key, start: bytes) -> Iterator[bytes]:
+    """Yields the names in the folder, in order."""
     low, end = range_of(folder, start)
     while low < end:
         block_slice = items.first_slice(low, end)
@@ -169,7 +168,12 @@ def numbers_from(items: Table, queue: bytes, start: bytes) -> Iterator[bytes]:
         low = block_slice.end or end
 
 
+def is_job(name: bytes) -> bool:
+    """Whether this name in one of a queue's folders is a job's, and not a key of a nested queue."""
+    return name.isdigit() or not _NESTED_KEY.search(name)
+
+
 def _is_unclaimed(items: Table, queue: bytes, number: bytes) -> bool:
     """Also returns False for a key of a queue that is nested in this one."""
     claim = items.get(queue + b"/taken/" + number)
-    return (claim is None or not record.lease(claim)) and (number.isdigit() or not _NESTED_KEY.search(number))
+    return (claim is None or not record.lease(claim)) and is_job(number)

@@ -17,6 +17,7 @@ from raftkv.client import (
     JobStatus,
     NotFound,
     Put,
+    QueueStats,
     Value,
     reads,
     watching,
@@ -128,12 +129,15 @@ async def test_jobs_keep_their_values_attempts_and_errors_in_every_state(client:
     ]
     assert await all_of(strict.jobs()) == [*others, JobStatus(1, "dead", 2, "OSError: b", b"\xff1")]
 
+    assert await strict.stats() == QueueStats(waiting=2, delayed=1, taken=0, dead=1)
+
     await strict.retry(1)
     with pytest.raises(NotFound):
         await strict.retry(1)
     assert await all_of(strict.jobs()) == [JobStatus(1, "ready", 0, "", b"\xff1"), *others]
     async with strict.take():
         assert await all_of(strict.jobs("running")) == [JobStatus(1, "running", 1, "", b"\xff1")]
+        assert await strict.stats() == QueueStats(waiting=2, delayed=1, taken=1, dead=0)
     for job in others:
         await strict.delete(job.id)
     assert [item.key async for item in client.list("q/")] == ["q/last"]

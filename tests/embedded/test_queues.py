@@ -495,6 +495,7 @@ def test_the_command_line_adds_a_delayed_job_once(raftkv_node) -> None:
     options = ("--delay=1h", f"--idempotency-key={uuid4()}", "--idempotency-ttl=1d")
     assert [run("put", "mail", "job", *options) for _ in range(2)] == [{"id": 1}] * 2
     assert run("list", "mail")["state"] == "delayed"
+    assert run("stats", "mail") == {"waiting": 0, "delayed": 1, "taken": 0, "dead": 0}
 
 
 def test_the_tenth_attempt_is_the_last_by_default(raftkv_node) -> None:

@@ -418,6 +418,9 @@ class Generator:
     def release_job(self) -> None:
         self._set(self._running_job(), self._some(error="failed"))
 
+    def get_queue_stats(self) -> None:
+        self._set({"queue": self._queue()})
+
     def list_quotas(self) -> None:
         self._set(self._some(room=1))
 

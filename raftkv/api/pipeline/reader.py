@@ -38,6 +38,7 @@ from raftkv.kv.operations import Get, GetRange, Put
 from raftkv.kv.operations.operation import ALL_KEYS, Rights
 from raftkv.kv.operations.queues import WorkerOperation
 from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.queue_stats import JobCounts, count_jobs
 from raftkv.kv.queues import JobKeys
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block, TableView
@@ -84,6 +85,9 @@ class Reader:
 
     def queue(self, name: bytes) -> QueueView:
         return QueueView(self._request, _ReadReadyJobs(name), name + b"/", prefix_end(name + b"/"))
+
+    def backlog(self, queue: bytes) -> BacklogView:
+        return BacklogView(self._request, _ReadBacklog(queue), queue + b"/", prefix_end(queue + b"/"))
 
     def watch(self, start: Key, end: Key | None) -> WatchedRange:
         """Opens one of the many watches of a stream. The stream itself must authorize its watches again if
@@ -402,6 +406,13 @@ class QueueView(View):
         return self.machine.leases.get(lease) is not None
 
 
+class BacklogView(View):
+    """The number of jobs in the work queue with the prefix `start`."""
+
+    def counts(self) -> JobCounts:
+        return count_jobs(self.machine.items, self.start[:-1])
+
+
 class WatchedRange:
     """Authorized access to the changes of `keys`. Unlike a view, it does not keep its request in memory,
     because a node may have many thousands of idle watches."""
@@ -457,6 +468,15 @@ class _ReadReadyJobs(NamedTuple):
         folders = JobKeys(self.queue)
         caller.check_range("read", folders.job)
         caller.check_range("read", folders.claim)
+
+
+class _ReadBacklog(NamedTuple):
+    queue: bytes
+
+    def permit(self, caller: Rights) -> None:
+        folders = JobKeys(self.queue)
+        for folder in (folders.job, folders.claim, folders.lock, folders.dead):
+            caller.check_range("read", folder)
 
 
 class _ReadLockOrder(NamedTuple):

@@ -58,6 +58,7 @@ def handlers(
         "next_job": queues.next_job,
         "fail_job": queues.fail_job,
         "release_job": queues.release_job,
+        "get_queue_stats": queues.get_stats,
         "watch": partial(watch.watch, server),
         "get_history": history.get_history,
         "compact_history": history.compact_history,

@@ -135,6 +135,7 @@ _EXAMPLES = dict(
             _of(f"{how}_job", query="queue=mail&$CLAIM", setup=_CLAIM_JOB)
             for how in ("complete", "next", "fail", "release")
         ),
+        _of("get_queue_stats", query="queue=mail"),
         _of("watch", query="key=hello&initial=true", options="--no-buffer", note="Press Ctrl-C to stop."),
         _of("get_history", query="key=hello&limit=10"),
         _of(

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv.kv import operations as op
-from raftkv.kv import queues
+from raftkv.kv import queue_stats, queues
 from raftkv.kv.command import decode, encode
 from raftkv.kv.image import Layout
 from raftkv.kv.operations import queues as commands
@@ -32,6 +32,7 @@ from raftkv.kv.operations.queues import (
 )
 from raftkv.kv.operations.values import TrimHistory
 from raftkv.kv.queue_allowance import ALLOWANCE_KEYS
+from raftkv.kv.queue_stats import JobCounts, count_jobs
 from raftkv.kv.quotas import BeyondQuota, PrefixQuota
 from raftkv.levels import LEVEL_MIN
 from raftkv.raft.protocol import PROTOCOL
@@ -389,6 +390,47 @@ def test_the_work_of_a_claim_does_not_grow_with_the_delayed_jobs(monkeypatch) ->
     assert examined.call_count < 10
 
 
+def fill(queue: Queue, counts: JobCounts) -> None:
+    queue(txn(*[Enqueue(queue.name, b"")] * (counts.dead + counts.taken + counts.waiting)))
+    queue(txn(*[EnqueueDelayed(queue.name, b"", delay_ms=HOUR_MS)] * counts.delayed))
+    for _ in range(counts.dead):
+        queue.claim()
+        queue.finish(FailJob, attempts_max=1)
+    for _ in range(counts.taken):
+        queue.claim()
+
+
+@pytest.mark.parametrize(
+    "counts", [JobCounts(0, 0, 0, 0), JobCounts(4, 3, 2, 1), JobCounts(900, 700, 300, 400)]
+)
+@pytest.mark.parametrize("other", [b"q2", b"q/jobs", b"q/jobs/eu", b"q/dead", b"q/taken"])
+def test_the_counts_of_a_queue_include_no_job_of_another(counts: JobCounts, other: bytes) -> None:
+    queue = Queue(name=other)
+    fill(queue, JobCounts(400, 5, 2, 1))
+    queue.name = b"q"
+    fill(queue, counts)
+    assert count_jobs(queue.machine.items, b"q") == counts
+    assert count_jobs(queue.machine.items, other) == (400, 5, 2, 1)
+
+
+def test_a_claim_counts_only_with_a_job_and_a_lease() -> None:
+    queue = Queue()
+    fill(queue, JobCounts(3, 1, 1, 0))
+    queue(txn(op.Delete(key("jobs", 1)), op.Delete(key("jobs", 5)), op.Put(key("taken", 2), b"")))
+    assert count_jobs(queue.machine.items, b"q") == (3, 0, 0, 0)
+
+
+def test_counting_examines_no_more_keys_as_the_queue_grows(monkeypatch) -> None:
+    queue, examined = Queue(), []
+    for batch in range(3):
+        fill(queue, JobCounts(1_000, 1_000, 0, 0))
+        queue(txn(*(op.Put(b"q/jobs/order-%d-%d" % (batch, n), b"") for n in range(1_000))))
+        monkeypatch.setattr(queue_stats, "is_job", is_job := Mock(wraps=queues.is_job))
+        assert count_jobs(queue.machine.items, b"q") == (2_000 * (batch + 1), 1_000 * (batch + 1), 0, 0)
+        examined.append(is_job.call_count)
+    assert examined == [queue_stats.EXAMINED_MAX + 1] * 3
+
+
 LIMITS = pytest.mark.parametrize("limit", ["keys", "bytes", "disk"])
 
 
@@ -555,6 +597,7 @@ def test_results_depend_on_neither_indexes_nor_restarts_whatever_the_keys_contai
         machine, after, wanted = busy.machine, rng.choice((b"", rng.choice(NUMBERS))), rng.randint(1, 4)
         expected = [number for number in ready_jobs(busy, name) if number > after or not after][:wanted]
         assert machine.ready_jobs.find(machine.items, name, wanted, after) == expected
+        assert count_jobs(machine.items, name).waiting == len(ready_jobs(busy, name))
         if step % 25 == 0:
             offloaded = [item.key for item in machine.scan(b"q/", None, 9)]
             for log in (busy, restarting):

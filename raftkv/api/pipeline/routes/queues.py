@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raftkv.api.pipeline import parameters as query
 from raftkv.api.pipeline.routes import codes
-from raftkv.api.pipeline.routes.route import Route, write_route
+from raftkv.api.pipeline.routes.route import Route, read_route, write_route
 from raftkv.api.wire.responses import JSON
 from raftkv.kv.operations.parameter import Parameter
 
@@ -90,5 +90,14 @@ ROUTES: tuple[Route, ...] = (
         parameters=_CLAIM,
         body=JSON,
         problems=(*codes.WRITE, "lock_lost"),
+    ),
+    read_route(
+        "get_queue_stats",
+        "GET /v1/queues/stats",
+        "Count the jobs of a queue that are waiting, delayed, taken and dead",
+        {200: "The counts at one revision. They are all 0 for a queue that has never had a job."},
+        access="read_range",
+        parameters=(_QUEUE, *query.FRESHNESS),
+        problems=("too_stale",),
     ),
 )

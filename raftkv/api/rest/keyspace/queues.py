@@ -22,11 +22,14 @@ from raftkv.api.pipeline.queues import (
     finish,
     stored_error,
 )
+from raftkv.api.pipeline.reader import Reader
+from raftkv.api.pipeline.reads import read_barrier
 from raftkv.api.pipeline.request import (
     Planned,
     Request,
     RequestPlan,
     Write,
+    no_body,
     read_body,
     reject_conditions,
     reject_encoding,
@@ -260,6 +263,14 @@ async def release_job(request: Request) -> Response:
 
 async def _finish(request: Request, command: FailJob | ReleaseJob) -> Response:
     return _encode(200, request, await finish(request, command))
+
+
+async def get_stats(request: Request) -> Response:
+    backlog = Reader(request).backlog(_required(request, "queue"))
+    await no_body(request)
+    await read_barrier(request)
+    revision = request.revision = request.service.machine.revision
+    return json_response(200, {"revision": revision, **backlog.counts()._asdict()})
 
 
 def _claim_of(request: Request) -> tuple[bytes, int, int]:

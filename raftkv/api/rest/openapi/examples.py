@@ -74,6 +74,7 @@ RESPONSES: Final[dict[str, Any]] = {
     "add_job": queues.JobAdded,
     "claim_job": queues.JobClaim,
     "next_job": queues.NextJob,
+    "get_queue_stats": queues.QueueStats,
     **dict.fromkeys(("complete_job", "fail_job", "release_job"), queues.JobFinished),
     "status": AllOf((NodeStatus, node.ServiceStatus)),
     "limits": node.LimitList,

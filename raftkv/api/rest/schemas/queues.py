@@ -56,3 +56,10 @@ class NextJob(JobFinished):
 
     job: Job | None
     dead_letters: DeadLetters
+
+
+class QueueStats(AtRevision):
+    waiting: Annotated[Count, doc("Jobs that are ready for a worker.", 120)]
+    delayed: Annotated[Count, doc("Jobs whose delay or backoff has not ended.", 3)]
+    taken: Annotated[Count, doc("Jobs that workers are running.", 8)]
+    dead: Annotated[Count, doc("Dead letters.", 1)]
