@@ -1,7 +1,7 @@
 """PySyncObj's replicated objects, on a raftkv cluster.
 
     counter = ReplCounter()
-    async with Replica(client, "shop", {"orders": counter}, hooks="declared"):
+    async with Replica(client, "shop", {"orders": counter}):
         print(await counter.inc())
 
 A call to a `@replicated` method is appended to a log under a key prefix. Every process watches that prefix
@@ -26,14 +26,13 @@ applied while the state is being captured.
     applier.py              runs the calls of the log, and decides which exceptions stop the replica
     hooks.py                `hook`: declares a change hook; how its calls take effect once
     state/                  what an object's state is, and how it is saved, loaded and compared
-    older/                  guesses which calls come from hooks, for programs that declare none
+    older/                  guesses which calls come from hooks, for the entries of earlier releases
     pysyncobj_adapter.py    what this package knows about PySyncObj
     typed.py                PySyncObj's decorators and classes, with the types that they have in a replica
 """
 
 from raftkv.objects.hooks import hook
 from raftkv.objects.log import ReplicaError
-from raftkv.objects.older.rules import HookWarning
 from raftkv.objects.pysyncobj_adapter import CallFailed
 from raftkv.objects.replica import Replica
 from raftkv.objects.typed import (
@@ -51,7 +50,6 @@ from raftkv.objects.typed import (
 
 __all__ = [
     "CallFailed",
-    "HookWarning",
     "ReplCounter",
     "ReplDict",
     "ReplList",

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from raftkv.objects.calls import LoggedCall, accepts_arguments, decode_call, method_called_by
 from raftkv.objects.hooks import Origins
 from raftkv.objects.log import ReplicaError, Rule
+from raftkv.objects.older.undeclared import UndeclaredHooks
 from raftkv.objects.pysyncobj_adapter import (
     Consumer,
     ReplicatedMethod,
@@ -64,12 +65,11 @@ class RunningCall:
     """The call from the log that is running. Other threads may make calls of their own meanwhile."""
 
     thread: int
-    encoded: bytes
     version: int  # Its nested calls use this code version.
     origins: Origins | None  # None only if `rule` is NESTED, under which nothing counts as a hook.
     rule: Rule  # How its writer recognizes hooks: by declaration, by guessing, or not at all (NESTED).
     is_replay: bool  # whether its entry is from before the replica started
-    missing_version: ReplicaError | None = None  # kept here, because the method may catch it
+    failure: ReplicaError | None = None  # It stops the replica, even if the method catches it.
 
 
 class Applier:
@@ -79,8 +79,15 @@ class Applier:
     same thread has stored it.
     """
 
-    def __init__(self, consumers: Mapping[str, Consumer], codec: Codec, version: CodeVersion) -> None:
+    def __init__(
+        self,
+        consumers: Mapping[str, Consumer],
+        codec: Codec,
+        version: CodeVersion,
+        undeclared: UndeclaredHooks,
+    ) -> None:
         self.version = version
+        self._undeclared = undeclared
         self._consumers = consumers
         self._codec = codec
         self._applying: RunningCall | None = None
@@ -110,13 +117,15 @@ class Applier:
         says which of the method's calls are those of hooks, and `origins` names them."""
         call = decode_call(self._codec, encoded)
         method = self._method_of(call)
+        if rule is Rule.DECLARED and not is_built_in(method):
+            self._undeclared.note_method(call.label)
         writer_version = self.version.chosen if version is None else version
         # Whatever was assumed, the writer had at least the version of the method that it called.
         nested_version = max(method.ver, writer_version)
-        applying = RunningCall(threading.get_ident(), encoded, nested_version, origins, rule, is_replay)
+        applying = RunningCall(threading.get_ident(), nested_version, origins, rule, is_replay)
         result, error = self._run(call, method, applying)
-        if applying.missing_version is not None:
-            raise applying.missing_version
+        if applying.failure is not None:
+            raise applying.failure
         if isinstance(error, TypeError) and not accepts_arguments(
             body_of(method), len(call.args), *call.kwargs
         ):
@@ -158,11 +167,11 @@ class Applier:
         # ReplList has a method that only ever had version 1.
         was_removed = version < method.ver <= self.version.chosen and not is_built_in(method)
         if was_removed or version > self.version.newest:
-            applying.missing_version = ReplicaError(
+            applying.failure = ReplicaError(
                 f"the log calls {name}.{method.origName} with code version {version}, which is missing "
                 "here; run a version of the program that has it"
             )
-            raise applying.missing_version
+            raise applying.failure
         return method
 
     def _method_of(self, call: LoggedCall) -> ReplicatedMethod:

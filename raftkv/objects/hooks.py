@@ -10,7 +10,7 @@ a hook's call goes through the log. `Origins` says when the calls of two process
 
 Nothing at run time tells a hook from a handler that every process has, so the program declares its hooks. All
 processes must treat an entry alike, so each log entry records how the process that wrote it recognizes hooks
-(its `Rule`). For programs that declare nothing, `older/` *guesses* the hooks from the call stack.
+(its `Rule`). For the entries of earlier releases, `older/` *guesses* the hooks from the call stack.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ T = TypeVar("T")
 def hook(
     name: str, *, each_process: bool = False, match: Literal["order", "arguments"] = "order"
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Declares a function as a hook, for a `Replica` with `hooks="declared"`.
+    """Declares a function as a hook: one that a replicated method runs in only some processes.
 
         @hook("welcome")
         def welcome(guest):
@@ -52,6 +52,7 @@ def hook(
     if match not in ("order", "arguments"):
         raise ValueError(f'match must be "order" or "arguments", not {match!r}')
     declared = DeclaredHook(name, each_process, by_arguments=match == "arguments" and not each_process)
+    _declared.set()
 
     def declare(function: Callable[P, T]) -> Callable[P, T]:
         _check_is_synchronous(name, function)
@@ -100,6 +101,12 @@ class _Running(threading.local):
 
 
 _running: Final = _Running()
+_declared: Final = threading.Event()
+
+
+def is_any_declared() -> bool:
+    """Returns whether this process has declared any hook so far."""
+    return _declared.is_set()
 
 
 def running_hook() -> DeclaredHook | None:

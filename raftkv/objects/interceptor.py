@@ -27,6 +27,7 @@ from raftkv.objects.hooks import DeclaredHook, running_hook
 from raftkv.objects.log import Rule
 from raftkv.objects.older.definitions import GuessedHook
 from raftkv.objects.older.nesting import HookGuesser, functions_below_declared_hook
+from raftkv.objects.older.undeclared import UndeclaredHooks
 from raftkv.objects.pysyncobj_adapter import (
     Consumer,
     ReplicatedMethod,
@@ -89,11 +90,19 @@ class Interceptor:
     `Sender.submit` is thread-safe.
     """
 
-    def __init__(self, sender: Sender, applier: Applier, guesser: HookGuesser, codec: Codec) -> None:
+    def __init__(
+        self,
+        sender: Sender,
+        applier: Applier,
+        guesser: HookGuesser,
+        undeclared: UndeclaredHooks,
+        codec: Codec,
+    ) -> None:
         self.codec = codec
         self._sender = sender
         self._applier = applier
         self._guesser = guesser
+        self._undeclared = undeclared
         self._process = secrets.token_hex(8)  # It makes origins unique for hooks with `each_process`.
 
     def subclass_for(self, name: str, kind: type, descriptors: Mapping[str, object]) -> type:
@@ -127,6 +136,7 @@ class Interceptor:
         versions = Versions(kind, method)
         chosen = versions.at(self._applier.version.chosen)
         sync_by_default = is_sync_by_default(method)
+        label = f"{name}.{method.origName}"
 
         @wraps(method)
         def override(consumer: Consumer, /, *args: Any, **kwargs: Any) -> Any:
@@ -136,18 +146,25 @@ class Interceptor:
                 if options.runs_inline:
                     return body_of(chosen)(consumer, *args, **kwargs)
                 return self._send(_Request(name, chosen, args, kwargs, options))
-            hook: DeclaredHook | GuessedHook | None
-            if options.runs_inline or applying.rule is Rule.NESTED:
-                hook = None
-            elif applying.rule is Rule.DECLARED:
+            hook: DeclaredHook | GuessedHook | None = None
+            if not options.runs_inline and applying.rule is not Rule.NESTED:
                 hook = running_hook()
-            else:
-                hook = self._guesser.running_hook(f"{name}.{method.origName}", applying, is_hook=is_hook)
+                if hook is None and self._undeclared.is_checking:
+                    self._note_undeclared(self._guesser.running_hook(label, is_hook=is_hook), applying)
+                if applying.rule is not Rule.DECLARED:
+                    hook = self._guesser.running_hook(label, is_hook=is_hook)
             if hook is not None:
                 return self._send_for_hook(_Request(name, chosen, args, kwargs, options), applying, hook)
             return body_of(self._applier.nested_method(applying, name, versions))(consumer, *args, **kwargs)
 
         return override
+
+    def _note_undeclared(self, suspect: GuessedHook | None, applying: RunningCall) -> None:
+        if suspect is not None:
+            self._undeclared.note_suspect(suspect)
+            if applying.rule is not Rule.DECLARED and (error := self._undeclared.reliance()):
+                applying.failure = error
+                raise error
 
     def _send(self, request: _Request) -> Any:
         """Returns the call's result if its caller waits, and otherwise the `Call`."""
@@ -175,7 +192,7 @@ class Interceptor:
         target = (request.name, request.method.origName)
         identity: object
         if isinstance(hook, GuessedHook):
-            identity = self._process if hook.each_process else hook.identity()
+            identity = self._process if applying.rule is Rule.GUESSED_EACH else hook.identity()
         elif hook.by_arguments:
             identity = (hook.name, functions_below_declared_hook())
         else:

@@ -62,13 +62,12 @@ DISPUTED_SEGMENTS_MAX: Final = 32  # One transaction disputes at most this many.
 APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
 ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
 
-# A flag in an entry's ID that announces a checkpoint in place of `CHECKPOINT_SUFFIX`, if the objects have
-# local attributes. Release 0.3.0 never wrote it, which is how `older/rules.py` recognizes its logs.
+# A flag in an entry's ID with which earlier releases announced some checkpoints, instead of the suffix below.
 QUIET_CHECKPOINT: Final = "~checkpoint"
 
-# The first line of an entry is one of these two. A suffix announces that its writer is taking a checkpoint.
-HEADER: Final = b"calls/1"
-DECLARED_HEADER: Final = b"declared-calls/1"
+# The first line of an entry. A suffix announces that its writer is taking a checkpoint.
+HEADER: Final = b"declared-calls/1"
+OLDER_HEADER: Final = b"calls/1"  # for any rule but DECLARED
 CHECKPOINT_SUFFIX: Final = b" checkpoint"
 
 _ENTRY: Final = re.compile(r"log/(?P<segment>\d{12})/(?P<id>.+)")
@@ -85,13 +84,13 @@ class ReplicaError(Exception):
 
 class Rule(Enum):
     """How to tell a hook's calls from a method's own while an entry is applied. The value is a flag in the
-    entry's ID."""
+    entry's ID. Only earlier releases write any but the first."""
 
     DECLARED = "~declared"  # Only functions with the decorator `@hook` are hooks.
     NESTED = "~no-hooks"  # Nothing is a hook.
     GUESSED_ONCE = "~once"  # `older/` guesses. Equal calls from several processes take effect once.
     GUESSED_EACH = "~each"  # `older/` guesses. The calls of every process take effect.
-    # Either of the last two, since releases 0.3.0 and 0.4.0 wrote no flag. It matches any ID, so it is last.
+    # Releases 0.3.0 and 0.4.0 wrote no flag. It counts as GUESSED_ONCE. It matches any ID, so it is last.
     GUESSED = ""
 
 
@@ -131,17 +130,11 @@ class Entry:
         return int(version) if version.isdecimal() else None
 
     def encode(self) -> bytes:
-        header = DECLARED_HEADER if self.rule is Rule.DECLARED else HEADER
-        if self.starts_checkpoint and QUIET_CHECKPOINT not in self.id:
-            header += CHECKPOINT_SUFFIX
-        return b"\n".join((header, *self.calls))
+        return b"\n".join((HEADER + CHECKPOINT_SUFFIX if self.starts_checkpoint else HEADER, *self.calls))
 
 
-def entry_id(token: str, version: int, *, rule: Rule, is_quiet_checkpoint: bool) -> str:
-    flags = rule.value
-    if is_quiet_checkpoint:
-        flags += QUIET_CHECKPOINT
-    return f"{token}{flags}.{version}"
+def entry_id(token: str, version: int) -> str:
+    return f"{token}{Rule.DECLARED.value}.{version}"
 
 
 def new_token() -> str:
@@ -453,7 +446,7 @@ class LogParser:
 
     def _entry(self, segment: int, id: str, value: bytes, origins: Mapping[str, Mapping[int, str]]) -> Entry:
         header, *calls = value.split(b"\n")
-        if header.removesuffix(CHECKPOINT_SUFFIX) not in (HEADER, DECLARED_HEADER):
+        if header.removesuffix(CHECKPOINT_SUFFIX) not in (HEADER, OLDER_HEADER):
             raise _damaged(self._prefix, f"entry {id} of segment {segment} has an unknown format")
         starts_checkpoint = header.endswith(CHECKPOINT_SUFFIX) or QUIET_CHECKPOINT in id
         return Entry(segment, id, calls, starts_checkpoint, origins.get(id, {}))

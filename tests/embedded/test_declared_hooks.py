@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import sys
 from collections import Counter
 from contextlib import AsyncExitStack
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
 from raftkv.client import Client
 from raftkv.objects import ReplCounter, Replica, ReplList, SyncObjConsumer, hook, replica, replicated
-from raftkv.objects.log import HEADER, Entry
 from raftkv.objects.older import nesting
 from tests.support.seeds import seeds
 
@@ -60,9 +57,11 @@ class Process:
 
         return note
 
-    async def start(self, client: Client, prefix: str, hooks: str | None = "declared") -> Process:
+    async def start(self, client: Client, prefix: str) -> Process:
         objects = {name: getattr(self, name) for name in ("bank", "total", "notes", "audit")}
-        self.replica = await self.stack.enter_async_context(Replica(client, prefix, objects, hooks=hooks))
+        self.replica = await self.stack.enter_async_context(
+            Replica(client, prefix, objects, hooks="declared")
+        )
         return self
 
     async def kill(self) -> None:
@@ -128,8 +127,8 @@ async def run_random_program(client: Client, seed: int, happened: Counter) -> No
 
 @pytest.fixture(autouse=True)
 def _without_guesses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reading a frame fails, and checkpoints are frequent."""
-    monkeypatch.setattr(nesting, "sys", SimpleNamespace(stdlib_module_names=sys.stdlib_module_names))
+    """Guessing fails, and checkpoints are frequent."""
+    monkeypatch.delattr(nesting.HookGuesser, "running_hook")
     monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 4)
     monkeypatch.setattr(replica, "DISPUTE_S", 0)
 
@@ -173,23 +172,6 @@ async def test_outside_a_replicated_method_a_hook_is_an_ordinary_function(store)
         assert [await hook("count")(counter.inc)() for _ in range(2)] == [1, 2]
 
 
-async def test_a_process_that_makes_no_choice_follows_a_log_with_declared_hooks(store, monkeypatch) -> None:
-    monkeypatch.setattr(nesting, "sys", sys)
-    first = await Process(1, ["mail"], 0).start(store, "app")
-    await first.bank.handle(1)
-    second = await Process(2, ["mail"], 1).start(store, "app", hooks=None)
-    await asyncio.gather(second.bank.handle(2), second.bank.handle(3))
-    await settle([first, second])
-    assert (second.total.get(), second.effects()) == (6, first.effects_of([1, 2, 3]))
-    for process in (first, second):
-        await process.stack.aclose()
-
-
-def test_earlier_releases_stop_only_at_an_entry_with_declared_hooks() -> None:
-    headers = [Entry(1, f"token{mark}.0", []).encode() for mark in ("~declared", "~once", "~each")]
-    assert [header == HEADER for header in headers] == [False, True, True]
-
-
 async def later() -> None: ...
 
 
@@ -200,7 +182,6 @@ async def later() -> None: ...
         (lambda: hook(""), "a hook needs a name"),
         (lambda: hook("mail")(None), "must be a function"),
         (lambda: hook("mail")(later), "Write it with a plain `def`"),
-        (lambda: Replica(Client("http://127.0.0.1:1"), "app", {}, hooks="declare"), 'must be "declared"'),
     ],
 )
 def test_a_wrong_declaration_is_explained(mistake, message: str) -> None:

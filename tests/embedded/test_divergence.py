@@ -17,8 +17,9 @@ from pysyncobj import SyncObjConsumer, replicated
 from pysyncobj.batteries import ReplCounter, ReplDict, ReplList, ReplQueue
 
 from raftkv.client import Client, Delete, Put
-from raftkv.objects import Replica, ReplicaError, replica
-from raftkv.objects.log import Entry, Log
+from raftkv.objects import Replica, ReplicaError, hook, replica
+from raftkv.objects.log import Log, Rule
+from tests.embedded.older_writers import writing_with
 from tests.support.waiting import until
 
 FIRST_SEGMENT = "app/log/000000000001"
@@ -33,11 +34,9 @@ def short_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 class Process:
     """A replica of some objects and a counter, in a task of its own, so that its failure cancels no test."""
 
-    def __init__(self, client: Client, types=(), version: int = 0, hooks=None, **objects) -> None:
+    def __init__(self, client: Client, types=(), version: int = 0, **objects) -> None:
         self.ticks = ReplCounter()
-        self.replica = Replica(
-            client, "app", {**objects, "ticks": self.ticks}, types=types, version=version, hooks=hooks
-        )
+        self.replica = Replica(client, "app", {**objects, "ticks": self.ticks}, types=types, version=version)
         self._leave = asyncio.Event()
 
     async def __aenter__(self) -> Process:
@@ -559,12 +558,12 @@ class Settings(Bag):
             listener(self, key)
 
 
-@pytest.mark.filterwarnings("ignore::raftkv.objects.HookWarning")
 async def test_the_call_of_a_hook_goes_through_the_log_once(client: Client, monkeypatch) -> None:
     def scheduler() -> dict:
         jobs = ReplQueue()
-        return {"it": Settings(lambda key: jobs.put(key)), "jobs": jobs}
+        return {"it": Settings(hook("schedule")(lambda key: jobs.put(key))), "jobs": jobs}
 
+    @hook("listener")
     def listener(settings: Settings, key: str) -> None:
         if settings is hooked["it"]:
             settings.add(key)
@@ -753,22 +752,8 @@ async def test_what_a_program_sets_itself_is_neither_lost_nor_replicated(client:
     assert "checkpoint_failed" not in caplog.text
 
 
-@pytest.mark.parametrize("hooks", [None, False])
-async def test_a_program_of_0_2_0_gets_checkpoints_without_its_local_helper(client, caplog, hooks) -> None:
-    if hooks is None:
-        await Log(client, "app").append(Entry(1, "no-version", []), 0)
-    async with Process(client, hooks=hooks, it=(consumer := Awkward())) as process:
-        for _ in range(2):
-            await consumer.spoil("helper")
-            await process.checkpoint()
-    assert await client.get(FIRST_SEGMENT, None) is None
-    assert [each for each in caplog.messages if "helper" in each] == [
-        "attribute_not_saved attribute=it.helper"
-    ]
-
-
-@pytest.mark.parametrize(("entry_id", "owner"), [("no-version", "second"), ("version.0", "first")])
-async def test_only_a_program_of_0_2_0_keeps_what_each_process_starts_with(client, entry_id, owner) -> None:
+@pytest.mark.parametrize(("rule", "owner"), [(Rule.NESTED, "second"), (Rule.GUESSED, "first")])
+async def test_only_a_program_of_0_2_0_keeps_what_each_process_starts_with(client, rule, owner) -> None:
     class Worker(SyncObjConsumer):
         def __init__(self, name: str) -> None:
             self.status, self.jobs = {"owner": name}, 0
@@ -779,10 +764,10 @@ async def test_only_a_program_of_0_2_0_keeps_what_each_process_starts_with(clien
             self.status["busy"] = True
             self.jobs += 1
 
-    await Log(client, "app").append(Entry(1, entry_id, []), 0)
-    async with Process(client, it=(first := Worker("first"))) as process:
-        await first.work()
-        await process.checkpoint()
+    with writing_with(rule):
+        async with Process(client, it=(first := Worker("first"))) as process:
+            await first.work()
+            await process.checkpoint()
     second = await restarted(client, Worker("second"))
     assert (second.status["owner"], second.jobs) == (owner, 1)
 

@@ -1,9 +1,8 @@
-"""A program that does what its HookWarnings say keeps its results."""
+"""A program that adds the decorators that its errors name keeps its results."""
 
 from __future__ import annotations
 
 import re
-import warnings
 from collections import Counter
 from contextlib import AsyncExitStack
 from functools import partial
@@ -12,7 +11,9 @@ from random import Random
 import pytest
 
 import raftkv.objects
-from raftkv.objects import HookWarning, Replica, ReplList, SyncObjConsumer, hook, replicated
+from raftkv.objects import Replica, ReplicaError, ReplList, SyncObjConsumer, hook, replicated
+from raftkv.objects.log import Rule
+from tests.embedded.older_writers import writing_with
 from tests.support.seeds import seeds
 
 
@@ -71,10 +72,11 @@ def listeners_of(inbox: ReplList, user: str) -> dict:
 KINDS = list(listeners_of(ReplList(), ""))
 
 
-async def run(store, program: list[tuple[str, list[str]]], decorators: dict, hooks=None):
-    """Each process has a user and some kinds of listener. Returns the lines, and the warnings."""
+async def run(store, program: list[tuple[str, list[str]]], decorators: dict, rule=Rule.DECLARED, hooks=None):
+    """Each process has a user and some kinds of listener, and writes with `rule`. Returns the lines."""
     processes = []
-    with warnings.catch_warnings(record=True, action="always", category=HookWarning) as caught:
+    await store.delete_prefix("app/")
+    with writing_with(rule):
         async with AsyncExitStack() as stack:
             for user, kinds in program:
                 room, inbox = Room(), ReplList()
@@ -88,25 +90,24 @@ async def run(store, program: list[tuple[str, list[str]]], decorators: dict, hoo
                 await room.say(event)
             for _, inbox in processes * 2:  # These calls follow those of each process's hooks.
                 await inbox.extend([])
-    await store.delete_prefix("app/")
-    return Counter(inbox.rawData()), {str(each.message) for each in caught}
+    return Counter(inbox.rawData())
 
 
 @pytest.mark.parametrize("count", [6, pytest.param(500, marks=pytest.mark.soak)])
 async def test_random_programs_keep_their_totals_at_each_step_of_the_advice(store, count: int) -> None:
-    advice, decorators = {}, {}
+    decorators = {}
     for kind in KINDS:
-        _, (advice[kind],) = await run(store, [("ada", [kind])], {})
-        line = re.search(r"@(raftkv\.objects\.hook\(.*?\))", advice[kind])[1]
+        with pytest.raises(ReplicaError) as caught:
+            await run(store, [("ada", [kind])], {}, Rule.GUESSED_ONCE)
+        line = re.search(r"@(raftkv\.objects\.hook\(.*?\))", str(caught.value))[1]
         decorators[kind] = eval(line, {"raftkv": raftkv})
 
     for seed in seeds(count):
         random = Random(seed)
         program = [(random.choice(["ada", "bob"]), random.choices(KINDS, k=5)) for _ in range(3)]
-        before, warned = await run(store, program, {})
-        assert warned == {advice[kind] for _, kinds in program for kind in kinds}
-        assert (await run(store, program, decorators))[0] == before, f"seed {seed}"
-        assert await run(store, program, decorators, hooks="declared") == (before, set()), f"seed {seed}"
+        before = await run(store, program, {}, Rule.GUESSED_ONCE, hooks="declared")
+        assert await run(store, program, decorators, Rule.GUESSED_ONCE) == before, f"seed {seed}"
+        assert await run(store, program, decorators) == before, f"seed {seed}"
 
 
 @pytest.mark.parametrize(
@@ -117,20 +118,14 @@ async def test_a_call_with_other_arguments_is_never_dropped_in_silence(
     store, caplog, kind, match, lines, warns
 ):
     program = [("ada", [kind]), ("bob", [kind])]
-    inbox, _ = await run(store, program, {kind: hook("it", match=match)}, hooks="declared")
+    inbox = await run(store, program, {kind: hook("it", match=match)})
     assert (inbox.total(), "hook_call_dropped method=inbox.append" in caplog.text) == (lines, warns)
 
 
 async def test_the_name_identifies_a_hook_that_matches_by_arguments_too(store) -> None:
     program = [("ada", ["common"]), ("bob", ["first twin"])]
     decorators = dict.fromkeys(KINDS, hook("it", match="arguments"))
-    assert await run(store, program, decorators, hooks="declared") == ({0: 1, 1: 1}, set())
-
-
-@pytest.mark.parametrize("match", ["order", "arguments"])
-async def test_a_declaration_that_would_change_the_results_is_pointed_out(store, match: str) -> None:
-    _, (warning,) = await run(store, [("ada", ["personal"])], {"personal": hook("it", match=match)})
-    assert ('match="arguments"' in warning) == (match == "order")
+    assert await run(store, program, decorators) == {0: 1, 1: 1}
 
 
 def test_an_unknown_way_to_match_is_rejected() -> None:

@@ -1,7 +1,6 @@
 """Identifies a hook by its code, in the same way in every process that has it.
 
-If several processes have the same hook, its replicated calls must take effect only once, unless
-`each_process` is set.
+If several processes have the same hook, its replicated calls must take effect only once.
 
 Two hooks are the same if they have the same `_Definition`, and so has each function between them and their
 calls. What a hook has captured, such as its `self`, doesn't count. It usually includes something of its own
@@ -27,11 +26,21 @@ _COMPREHENSIONS: Final = frozenset(("<listcomp>", "<dictcomp>", "<setcomp>"))
 
 
 class GuessedHook:
-    """A hook that is making a replicated call. `frames` is the stack from the hook to that call."""
+    """A hook that is making a replicated call. `frames` is the stack from the hook to that call. `name` is
+    for a replicated method that is itself the hook, and has no frame."""
 
-    def __init__(self, frames: Sequence[FrameType], *, each_process: bool = False) -> None:
+    def __init__(self, frames: Sequence[FrameType], name: str | None = None) -> None:
         self._frames = frames
-        self.each_process = each_process
+        self._name = name
+
+    @property
+    def name(self) -> str:
+        return self._name or self._frames[0].f_code.co_qualname.replace("<locals>.", "")
+
+    @property
+    def location(self) -> str:
+        code = self._frames[0].f_code
+        return f"{code.co_filename}:{code.co_firstlineno}"
 
     def identity(self) -> list[str]:
         """Returns a digest of each function. The first use of a function compiles its source file."""

@@ -21,10 +21,8 @@ from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from raftkv.objects import hooks
-from raftkv.objects.applier import Applier, RunningCall
-from raftkv.objects.log import Rule
+from raftkv.objects.applier import Applier
 from raftkv.objects.older.definitions import GuessedHook
-from raftkv.objects.older.rules import HookRule, SourceLocation
 
 # The frames of these packages only pass a call on, as `contextlib`'s do.
 _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
@@ -33,9 +31,8 @@ _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
 class HookGuesser:
     """Finds the hooks of one replica. `classes` are the replicated and the registered ones."""
 
-    def __init__(self, classes: Iterable[type], applier: Applier, hook_rule: HookRule) -> None:
+    def __init__(self, classes: Iterable[type], applier: Applier) -> None:
         self._applier = applier
-        self._hook_rule = hook_rule
         bases = {base for kind in classes for base in kind.__mro__}
         self._classes = {_name_of(base) for base in bases}
         # A decorator's wrapper is defined outside of the class.
@@ -51,7 +48,7 @@ class HookGuesser:
         """
         return _Method(inside, outside, self._is_inside)
 
-    def running_hook(self, method: str, applying: RunningCall, *, is_hook: bool) -> GuessedHook | None:
+    def running_hook(self, method: str, *, is_hook: bool) -> GuessedHook | None:
         """Returns the hook that is calling `method`, or None if the call is nested. Only an override may call
         this, and only directly."""
         frames = _application_frames(Applier.apply.__code__)
@@ -59,31 +56,15 @@ class HookGuesser:
             frame, callers = frames[depth], frames[:depth]
             is_own = self._is_in_class(frame) or any(_refers_to(caller, frame) for caller in callers)
             if not is_own:
-                return self._guessed(_location_of(frame), frames[depth:], method, applying)
-        caller = _outside_declarations(sys._getframe(2))
+                return GuessedHook(frames[depth:])
         if is_hook:  # The override is itself the hook, so its caller's frame identifies the call.
-            return self._guessed(_location_of(caller)._replace(name=method), [caller], method, applying)
-        if hooks.running_hook() is not None:
-            self._hook_rule.warn_of_guess(_location_of(caller), Rule.NESTED, hooks.running_hook())
+            return GuessedHook([_outside_declarations(sys._getframe(2))], method)
         return None
-
-    def _guessed(
-        self, location: SourceLocation, frames: list[FrameType], method: str, applying: RunningCall
-    ) -> GuessedHook:
-        rule = applying.rule
-        if rule is Rule.GUESSED:
-            rule = self._hook_rule.release.rule_for_hook(applying.encoded, method)
-        guessed = GuessedHook(frames, each_process=rule is Rule.GUESSED_EACH)
-        location = location._replace(digest=guessed.identity()[0].removeprefix("#"))
-        self._hook_rule.warn_of_guess(location, rule, hooks.running_hook())
-        return guessed
 
     def _is_inside(self) -> bool:
         """Whether a method is looked up during a replicated call, or by the code of the objects' classes.
         Only `_Method.__get__` may call this."""
-        if self._applier.is_applying():
-            return True
-        return self._hook_rule.may_guess and self._is_in_class(sys._getframe(2))
+        return self._applier.is_applying() or self._is_in_class(sys._getframe(2))
 
     def _is_in_class(self, frame: FrameType) -> bool:
         """Returns whether the frame runs code of a replicated or registered class."""
@@ -93,8 +74,8 @@ class HookGuesser:
 def functions_below_declared_hook() -> list[str]:
     """Identifies the functions through which the running hook makes a call, as for a guessed one.
 
-    The function that a warning names may be a wrapper that several listeners share. By its name alone, their
-    equal calls would count as one, and following the warning would change the program's results.
+    The function that an error names may be a wrapper that several listeners share. By its name alone, their
+    equal calls would count as one, and following the advice would change the program's results.
     """
     return GuessedHook(_application_frames(hooks.run_as.__code__)).identity()[1:]
 
@@ -130,11 +111,6 @@ def _outside_declarations(frame: FrameType) -> FrameType:
     while frame.f_globals is vars(hooks) and frame.f_back is not None:
         frame = frame.f_back
     return frame
-
-
-def _location_of(frame: FrameType) -> SourceLocation:
-    code = frame.f_code
-    return SourceLocation(code.co_qualname.replace("<locals>.", ""), code.co_filename, code.co_firstlineno)
 
 
 def _refers_to(caller: FrameType, callee: FrameType) -> bool:

@@ -21,7 +21,7 @@ from typing import Final
 from raftkv.client import ClientError
 from raftkv.client.headroom import Size, is_out_of_space
 from raftkv.objects.log import Chunk, Contents, Dispute, Log, ReplicaError, Rule, Sizes, join_chunks
-from raftkv.objects.older.rules import HookRule
+from raftkv.objects.older.undeclared import UndeclaredHooks
 from raftkv.objects.replication.monitor import Monitor
 from raftkv.objects.state.checkpoint_format import Capture
 from raftkv.objects.state.checkpoints import Checkpoints
@@ -36,10 +36,6 @@ _ADVICE: Final = (
     "Replicated methods must be deterministic, nothing else may change the objects, and every process must "
     "start with the same ones. List the attributes that belong to one process in `local_attributes`"
 )
-_HOOKS_ADVICE: Final = (
-    ". If only some processes have a function that makes replicated calls, declare it with @hook, and pass "
-    'hooks="declared"'
-)
 
 
 class Checkpointer:
@@ -50,7 +46,7 @@ class Checkpointer:
         *,
         call_log: Log,
         checkpoints: Checkpoints,
-        hook_rule: HookRule,
+        undeclared: UndeclaredHooks,
         sizes: Sizes,
         tasks: asyncio.TaskGroup,
         monitor: Monitor,
@@ -58,7 +54,7 @@ class Checkpointer:
     ) -> None:
         self._log = call_log
         self._checkpoints = checkpoints
-        self._hook_rule = hook_rule
+        self._undeclared = undeclared
         self._sizes = sizes
         self._tasks = tasks
         self._monitor = monitor
@@ -100,9 +96,6 @@ class Checkpointer:
     def serialize(self) -> bytes | None:
         """Returns the present state as a checkpoint, or logs why it can't be saved."""
         try:
-            # As in release 0.2.0, leave out what can't be encoded if PySyncObj would not save it either.
-            if not self._hook_rule.has_hooks:
-                self._checkpoints.leave_unsavable_local()
             return self._checkpoints.create()
         except Exception as error:  # noqa: BLE001 (saving and loading run the application's code)
             log.error("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
@@ -187,8 +180,7 @@ class Checkpointer:
                 await self._log.dispute(self._dispute.segment, self._dispute.reason)
 
     def _diverged(self, reason: str) -> ReplicaError:
-        nests_by_default = self._hook_rule.for_writes in (Rule.DECLARED, Rule.NESTED)
-        advice = _ADVICE + _HOOKS_ADVICE if nests_by_default else _ADVICE
+        advice = f"{_ADVICE}. {self._undeclared.advice()}"
         return ReplicaError(
             f"this process and another one have diverged under {self._log.prefix!r}: {reason}. {advice}"
         )

@@ -28,7 +28,6 @@ from raftkv.client.watching import Update, follow_across_clusters
 from raftkv.objects.calls import Call
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.log import NO_SEGMENT, Entry, Log, LogParser, ReplicaError, Sizes, Swap, entry_id
-from raftkv.objects.older.rules import HookRule
 from raftkv.objects.pysyncobj_adapter import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, CallFailed
 from raftkv.objects.replication.checkpointer import Checkpointer
 from raftkv.objects.replication.monitor import Monitor
@@ -67,7 +66,6 @@ class Replicator:
         call_log: Log,
         open_updates: OpenUpdates,
         consumers: Consumers,
-        hook_rule: HookRule,
         sizes: Sizes,
         timing: Timing,
         home: Home,
@@ -77,10 +75,10 @@ class Replicator:
         self._requests = requests  # for the client's timeout
         self._log = call_log
         self._consumers = consumers
-        self._hook_rule = hook_rule
         self._sizes = sizes
         self._timing = timing
         self._stopped = stopped
+        self._is_comparing = False
         self._loop = asyncio.get_running_loop()
         self._tasks = asyncio.TaskGroup()
         self._monitor = Monitor(stopped)
@@ -88,7 +86,7 @@ class Replicator:
         self._checkpointer = Checkpointer(
             call_log=call_log,
             checkpoints=consumers.checkpoints,
-            hook_rule=hook_rule,
+            undeclared=consumers.undeclared,
             sizes=sizes,
             tasks=self._tasks,
             monitor=self._monitor,
@@ -97,7 +95,6 @@ class Replicator:
         self._player = Player(
             parser=LogParser(call_log.prefix),
             consumers=consumers,
-            hook_rule=hook_rule,
             outbox=self._outbox,
             checkpointer=self._checkpointer,
             sizes=sizes,
@@ -175,13 +172,16 @@ class Replicator:
         await asyncio.wait([self._main_task])
 
     def _has_written_everything(self) -> bool:
-        return self._outbox.is_empty and not self._checkpointer.has_writes_left
+        has_comparison = self._is_comparing or self._player.is_comparison_due
+        return self._outbox.is_empty and not self._checkpointer.has_writes_left and not has_comparison
 
     async def _run(self) -> None:
         try:
             async with self._tasks:
                 self._watch.start()
                 self._tasks.create_task(self._append_forever())
+                if self._consumers.undeclared.is_checking:
+                    self._tasks.create_task(self._compare_forever())
         except* Exception as errors:  # noqa: BLE001 (the application gets the error from `stopped`)
             await self._fail(errors.exceptions[0])
         finally:
@@ -207,9 +207,31 @@ class Replicator:
         a batch can shrink at any `await`."""
         while True:
             await self._monitor.until(lambda: not self._outbox.is_empty and self._player.is_loaded)
+            self._consumers.undeclared.check_may_write()
             batch = self._outbox.next_batch(self._sizes.value_bytes, self._sizes.origins_max)
             while batch.calls:
                 await self._append_within_quota(batch)
+            self._monitor.notify()
+
+    async def _compare_forever(self) -> None:
+        """Has all processes compare their states, when `older/undeclared.py` asks for that."""
+        player, undeclared = self._player, self._consumers.undeclared
+        while True:
+            await self._monitor.until(lambda: player.is_loaded and player.is_comparison_due)
+            self._is_comparing = True
+            batch = CallBatch(token=player.new_comparison_token(), segment=player.segment.number + 1)
+            try:
+                await self._log.append(self._entry_for(batch, starts_checkpoint=True), player.segment.number)
+                await self._watch.catch_up(await self._log.newest_revision())
+            except ClientError as error:
+                if is_out_of_space(error) or (isinstance(error, BadRequest) and not is_proxy_outage(error)):
+                    undeclared.note_comparison()  # This process can't write, and leaves it to the others.
+            await asyncio.sleep(self._timing.dispute_s)
+            await self._monitor.until(lambda: not self._checkpointer.has_writes_left)
+            # Stopping any sooner would leave the processes of 0.11.0 to diverge unnoticed.
+            if not undeclared.has_new_doubt and (reliance := undeclared.reliance()):
+                raise reliance
+            self._is_comparing = False
             self._monitor.notify()
 
     async def _append_within_quota(self, batch: CallBatch) -> None:
@@ -303,17 +325,9 @@ class Replicator:
         return None
 
     def _entry_for(self, batch: CallBatch, *, starts_checkpoint: bool) -> Entry:
-        # The flag is part of the log's format. `older/rules.py` takes a checkpoint of such objects without it
-        # for a sign that the log is from release 0.3.0, and would then count the calls of hooks differently.
-        is_quiet = starts_checkpoint and self._consumers.has_candidates
         return Entry(
             segment=batch.segment,
-            id=entry_id(
-                batch.token,
-                self._consumers.version,
-                rule=self._hook_rule.for_writes,
-                is_quiet_checkpoint=is_quiet,
-            ),
+            id=entry_id(batch.token, self._consumers.version),
             calls=[each.encoded for each in batch.calls],
             starts_checkpoint=starts_checkpoint,
             origins={

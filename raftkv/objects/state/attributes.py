@@ -88,11 +88,6 @@ class Attributes(ABC):
         """Returns the attributes that must be left out of the state, so that the rest can be encoded."""
         return []
 
-    def leave_unsavable_local(self) -> list[str]:
-        """Stops saving the attributes that are set before `super().__init__()` and can't be encoded. Returns
-        their names."""
-        return []
-
     def leave_per_process_local(self, defaults: Mapping[str, str]) -> list[str]:
         """Stops saving the attributes that are set before `super().__init__()`, and whose initial values
         differ from another process's `defaults`. Returns their names."""
@@ -202,12 +197,6 @@ class _Ordinary(Attributes):
 
     def unsavable(self, state: Any) -> list[str]:
         return [name for name, value in state.items() if self._codec.try_encode(value) is None]
-
-    def leave_unsavable_local(self) -> list[str]:
-        self.candidates.adopt_changed()
-        state = self.state()
-        early = {name: state[name] for name in self._early_by_choice() & state.keys()}
-        return self._leave_local(self.unsavable(early))
 
     def leave_per_process_local(self, defaults: Mapping[str, str]) -> list[str]:
         names = self._early_by_choice() & defaults.keys()

@@ -64,14 +64,6 @@ class Checkpoints:
         with a callback of this process, is left out. Raises whatever an object's own code raises."""
         return self._save(self._encode(skips_unsavable=True))
 
-    def leave_unsavable_local(self) -> None:
-        """Stops saving the attributes that can't be encoded, if PySyncObj would not save them either. That is
-        correct only for a program of release 0.2.0, which never saved them. A later program may depend on
-        replaying the log to rebuild them, so its checkpoint must fail instead.
-        """
-        for name, attributes in self._objects.items():
-            _warn_not_saved(name, attributes.leave_unsavable_local())
-
     def create(self) -> bytes:
         """Returns a checkpoint that has been decoded again and found equal. Raises if the state can't be
         encoded, or comes back changed."""
@@ -84,7 +76,7 @@ class Checkpoints:
         """Replaces the state of all objects; None stands for the initial state. Raises ReplicaError.
 
         With `keeps_per_process`, an attribute that PySyncObj would not save stays as it is if the writer
-        started with another value in it. Like `leave_unsavable_local`, that suits programs of release 0.2.0.
+        started with another value in it. That suits programs of release 0.2.0.
         """
         saved = {} if checkpoint is None else decode_checkpoint(self._codec, checkpoint).objects
         if unknown := saved.keys() - self._objects.keys():
