@@ -94,6 +94,7 @@ class ClusterSettings(NamedTuple):
     base_port: int
     tls: bool
     auth: bool
+    is_open: bool = False  # `--no-auth`, as opposed to neither flag
 
     def layout(self, data_dir: Path) -> Layout:
         return Layout(data_dir, nodes=self.nodes, base_port=self.base_port, tls=self.tls)
@@ -113,29 +114,26 @@ def resolve_settings(
     """Saves and returns the settings to run with. An argument is None if the user did not give its flag.
 
     Until a cluster has formed there, the arguments override the saved settings, and are saved in turn. After
-    that, the members have recorded their addresses, so an argument that differs raises UsageError.
+    that, the members have recorded their addresses, so an argument that differs raises UsageError. Only
+    `auth` can change, while the nodes are stopped.
     """
     record = data_dir / "up.json"
     saved = _read_settings(record) or DEFAULT_SETTINGS
+    chosen = saved if auth is None else saved._replace(auth=auth, is_open=not auth)
     if not has_members(data_dir) or (_has_never_formed(data_dir) and not nodes_in(data_dir)):
-        settings = ClusterSettings(
-            nodes or saved.nodes,
-            base_port or saved.base_port,
-            saved.tls if tls is None else tls,
-            saved.auth if auth is None else auth,
+        settings = chosen._replace(
+            nodes=nodes or saved.nodes,
+            base_port=base_port or saved.base_port,
+            tls=saved.tls if tls is None else tls,
         )
         if ports_of(settings.base_port, settings.nodes)[-1] > 65535:
             raise click.UsageError(f"--base-port {settings.base_port} is too high for {settings.nodes} nodes")
         _save(record, settings._asdict())
         return settings
-    chooses_auth = auth is not None and is_auth_undecided(data_dir) and not nodes_in(data_dir)
-    if chooses_auth:
-        saved = saved._replace(auth=bool(auth))
     comparisons = (
         (nodes, saved.nodes, f"with --nodes {saved.nodes}"),
         (base_port, saved.base_port, f"with --base-port {saved.base_port}"),
         (tls, saved.tls, "with TLS" if saved.tls else "without TLS"),
-        (auth, saved.auth, "with tokens" if saved.auth else "without tokens"),
     )
     for requested, existing, how in comparisons:
         if requested is not None and requested != existing:
@@ -148,34 +146,18 @@ def resolve_settings(
                 f"the cluster in {data_dir} was formed {how}, and `raftkv up` can't change that. For a new "
                 "cluster, pass another --data-dir."
             )
-    if chooses_auth:
-        _save(record, saved._asdict())
-    return saved
+    if chosen != saved and not nodes_in(data_dir):
+        _save(record, chosen._asdict())
+    elif chosen.auth != saved.auth:
+        raise click.UsageError(
+            f"the cluster is running {'with' if saved.auth else 'without'} tokens. Stop it first, with "
+            f"`{command_for('down', data_dir)}`."
+        )
+    return chosen
 
 
 def _save(path: Path, document: dict[str, object]) -> None:
     replace_private(path, f"{json.dumps(document)}\n".encode())
-
-
-def leave_auth_undecided(data_dir: Path) -> None:
-    """Lets a later `raftkv up` choose `--auth`, because a backup doesn't say whether tokens were required."""
-    settings = _read_settings(data_dir / "up.json")
-    if settings is not None and not settings.auth:
-        _save(data_dir / "up.json", settings._asdict() | {"auth": None})
-
-
-def is_auth_undecided(data_dir: Path) -> bool:
-    record = data_dir / "up.json"
-    return _read_settings(record) is not None and json.loads(record.read_text()).get("auth", False) is None
-
-
-def warn_if_auth_is_undecided(data_dir: Path) -> None:
-    if is_auth_undecided(data_dir):
-        warn(
-            "the backup has tokens, but this cluster serves every key without a token. To "
-            f"require them, copy the original's administrator token to {data_dir / 'admin-token'}, and start "
-            "the cluster with --auth. To keep it open without this warning, pass --no-auth."
-        )
 
 
 def save_flags(data_dir: Path, flags: set[str]) -> None:
@@ -213,9 +195,8 @@ def _read_settings(record: Path) -> ClusterSettings | None:
     try:
         known = json.loads(record.read_text())
         nodes, base_port = int(known["nodes"]), int(known["base_port"])
-        return ClusterSettings(
-            nodes, base_port, bool(known.get("tls", False)), bool(known.get("auth", False))
-        )
+        tls, auth, is_open = (bool(known.get(name)) for name in ("tls", "auth", "is_open"))
+        return ClusterSettings(nodes, base_port, tls, auth, is_open)
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError) as error:

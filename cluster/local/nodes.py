@@ -30,6 +30,7 @@ from cluster.local.layout import Layout
 from cluster.private_files import write_private
 from raftkv.access.secret import new_token
 from raftkv.client.credentials import CredentialSource, tls_context
+from raftkv.net.addresses import is_loopback
 from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
@@ -56,7 +57,8 @@ class LocalCluster(Layout):
 
     - `command_prefix` is prepended to a node's command line, and must exec it (`ip netns exec …`).
     - `extra_args` and `env` go to every `raftkv serve`.
-    - `auth` makes the nodes require tokens.
+    - `auth` makes the nodes require tokens, and `is_open` gives them `--auth off`. Nodes with `hosts` beyond
+      loopback need one of them, and are open by default.
     - `founders` is the number of initial members, which bootstrap the cluster, by default all. The others
       join once they are started and added.
     """
@@ -74,9 +76,11 @@ class LocalCluster(Layout):
         tls: bool = False,
         founders: int | None = None,
         auth: bool = False,
+        is_open: bool = False,
     ) -> None:
         super().__init__(data_dir, nodes=nodes, base_port=base_port, hosts=hosts, tls=tls)
         self.auth = auth
+        self._is_open = is_open
         self.founders = self.names[:founders]
         # The nodes that start with --join. An initial member that has lost its disk belongs here too.
         self.joining = set(self.names) - set(self.founders)
@@ -151,6 +155,8 @@ class LocalCluster(Layout):
             words += self._tls_arguments(name)
         if self.auth:
             words += ["--auth", "tokens", "--bootstrap-token-file", str(self.token_path)]
+        elif self._is_open or not is_loopback(self.host(name)):
+            words += ["--auth", "off"]
         return [*words, *self._extra_args]
 
     def _tls_arguments(self, name: str) -> list[str]:

@@ -134,6 +134,11 @@ class NodeSupervisor:
 
     def _why_token_is_rejected(self) -> str:
         token, up = _quoted(self._cluster.token_path), command_for("up", self._cluster.data_dir)
+        if not self._cluster.auth:
+            return (
+                f"It has tokens. To require them, copy one of its administrator tokens to {token}, and start "
+                f"it with `{up} --auth`. To serve every key without a token, use `{up} --no-auth`."
+            )
         return (
             "It rejects the administrator token. A restored cluster uses the tokens of the original "
             f"cluster: copy one to {token}, and start it with `{up}` and any --auto-restore. If you have "
@@ -351,8 +356,7 @@ class Announcer:
         code, body = self._cluster.get(name, "/readyz")
         if code == 200:
             # A ready node already has its tokens. A restored cluster has those of the original.
-            rejects_our_token = self._cluster.auth and self._cluster.get(name, "/v1/status").status == 401
-            if rejects_our_token:
+            if self._cluster.get(name, "/v1/status").status == 401:
                 return self._other_tokens
             if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
                 return "the store is not set up yet"

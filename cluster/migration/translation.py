@@ -22,6 +22,7 @@ from raftkv.access.secret import BCRYPT_COST
 from raftkv.config.limits import Limits, transaction_pause_ms
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
+from raftkv.net.addresses import is_loopback
 from raftkv.system.etcd_directory import SUFFIX
 
 # etcd's defaults.
@@ -235,6 +236,7 @@ def _translate_client_port(draft: Draft) -> None:
     draft.settings["api"], *others = dict.fromkeys(url.netloc for url in urls)
     if others:
         draft.settings["extra_api"] = others
+    draft.settings["auth"] = "off"  # As in etcd, only `etcdctl auth enable` decides, which is in the data.
 
 
 def _translate_client_tls(draft: Draft, cert: str, key: str, ca: str, *, cert_auth: bool) -> None:
@@ -339,7 +341,7 @@ def _on_host_of(peer: SplitResult, client: SplitResult) -> SplitResult:
 
 
 def _is_loopback(url: SplitResult) -> bool:
-    return url.hostname in ("localhost", "::1") or (url.hostname or "").startswith("127.")
+    return is_loopback(url.hostname or "")
 
 
 def translate_tuning(draft: Draft) -> None:

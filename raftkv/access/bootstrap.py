@@ -1,9 +1,9 @@
 """Creates the first token of a cluster. Without it, nobody could create others.
 
-An operator gives it to the nodes, and the leader proposes it if the cluster has no tokens. If a node has the
-token but its leader doesn't, it requests leadership; this happens when authentication is enabled by a rolling
-restart. The state machine accepts the token only if there is still no other, so two successive leaders create
-one token. Only its hash is replicated.
+An operator gives it to the nodes, and the leader proposes it if the cluster has no tokens, and has never had
+an administrator. If a node has the token but its leader doesn't, it requests leadership; this happens when
+authentication is enabled by a rolling restart. The state machine checks the same condition, so two successive
+leaders create one token. Only its hash is replicated.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ async def make_first_token(
     request_leadership: Callable[[], Awaitable[None]],
     audit: Audit,
 ) -> None:
-    """Returns once the cluster has a token, this one or another. `text` is a token or a hashed token."""
+    """Returns once the cluster no longer accepts a first token. `text` is a token or a hashed token."""
     token: Token | None = None
     polls = 0
-    while not machine().tokens.has_tokens:
+    while machine().tokens.accepts_bootstrap_token:
         if leads():
             if token is None:  # Hashing is slow, so a retry proposes the same record.
                 token = await first_token(text, hasher)

@@ -239,6 +239,8 @@ class Caller:
         later."""
         if isinstance(token, User):
             return EVERY_KEY in self.admins
+        if not token.grants and token.creator != self.id:  # It has lost its roles, and is not every team's.
+            return EVERY_KEY in self.admins
         return bool(self.admins) and all(map(self.may_grant, token.grants))
 
     def may_grant(self, grant: Grant) -> bool:

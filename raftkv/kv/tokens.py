@@ -3,17 +3,21 @@
     id, ASCII                  -> msgpack of `Token`, `IdentityToken` or `User`: an array of its fields
     "~" and a role's name      -> msgpack of `Role` or `RangeRole`, the same
     0x7f                       -> msgpack of `AuthState`, the same
+    0x7f 0x7f                  -> msgpack of `Revoked`, the same
 
 The node that creates a token hashes its secret with scrypt before it proposes the record. A later release may
 append fields; missing ones get their defaults.
 
 A token permits what any of its grants permits. `read` and `write` are separate. `admin` includes both for its
 prefix, and more if the prefix is empty; see `access/caller.py`. Any other role has no prefix: it is
-`operator`, or one that an administrator has defined. A role that doesn't exist permits nothing.
+`operator`, or one that an administrator has defined. Deleting a role removes it from its tokens.
 
 A *permanent administrator* (`is_root`) administers all keys, never expires, and depends on no other token. A
 token that any other administrator creates *ends with* its creator: revoking the creator revokes it too. An
 *identity* is an OpenID Connect subject, or a name in a client certificate.
+
+A table that has had a token is never empty again, because a revocation leaves `Revoked` behind. An empty
+table would open a node without `--auth`, and make the leader register its bootstrap token a second time.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from typing import Final, cast
 import msgspec
 
 from raftkv.kv.table import Table
+from raftkv.levels import WITH_LASTING_TOKENS
 
 PREFIX_ROLES: Final = ("read", "write", "admin")
 OPERATOR: Final = "operator"
@@ -33,13 +38,14 @@ BUILT_IN: Final = (*PREFIX_ROLES, OPERATOR)
 REVOKED_WITH_CREATOR: Final = "+"  # a suffix of `created_by`
 TOKENS_MAX: Final = 1_000  # a constant, because all replicas must enforce the same limit
 ROLES_MAX: Final = 100
-RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1  # The last one is the `AuthState`.
+RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 2  # The last two are `AuthState` and `Revoked`.
 GRANTS_MAX: Final = 32
 PERMISSIONS_MAX: Final = 256  # per role
 ROOT: Final = "root"  # the user that `auth enable` needs, and the role that makes a user an administrator
 CERTIFICATE: Final = "certificate"  # the `issuer` of an identity that comes from a client certificate
 _ROLES: Final = b"~"  # sorts after every id
 _STATE: Final = b"\x7f"  # sorts after every role
+_REVOKED: Final = b"\x7f\x7f"
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -95,6 +101,12 @@ class AuthState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     enabled: bool = False
     revision: int = 1
     switches: int = 0
+
+
+class Revoked(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What remains of all revoked tokens. Only a permanent administrator can have been a bootstrap token."""
+
+    had_root: bool
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -194,6 +206,7 @@ _decode_by_length: Final[dict[int, Callable[[bytes], Token]]] = {
 _decode_role = msgspec.msgpack.Decoder(Role).decode
 _decode_range_role = msgspec.msgpack.Decoder(RangeRole).decode
 _decode_state = msgspec.msgpack.Decoder(AuthState).decode
+_decode_revoked = msgspec.msgpack.Decoder(Revoked).decode
 
 
 def _field_count(record: bytes) -> int:
@@ -234,12 +247,13 @@ class TokenTable:
     tokens there are.
     """
 
-    __slots__ = ("_index", "enabled", "table", "version")
+    __slots__ = ("_index", "enabled", "has_tokens", "table", "version")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.table = Table(changes)
         self.version = 0
         self.enabled = False  # equals `state.enabled`, which is too slow for every request to decode
+        self.has_tokens = False  # whether there is a token other than a user, or has been one
         self._index: defaultdict[_IndexKey, _Ids] | None = None  # built when it is first needed
 
     @property
@@ -249,7 +263,7 @@ class TokenTable:
 
     def copy_derived(self, other: TokenTable) -> None:
         """Takes the cached fields from `other`, whose `table` must have been copied already."""
-        self.version, self.enabled = other.version, other.enabled
+        self.version, self.enabled, self.has_tokens = other.version, other.enabled, other.has_tokens
 
     def set_state(self, state: AuthState) -> None:
         self.table.set(_STATE, _encode(state))
@@ -261,9 +275,36 @@ class TokenTable:
         return {token.name: token for token in self if isinstance(token, User)}
 
     @property
-    def has_tokens(self) -> bool:
-        """Whether there is a token other than a user."""
-        return not all(isinstance(token, User) for token in self)
+    def closes_cluster(self) -> bool:
+        """Whether only the existence of tokens makes a node without `--auth` require one."""
+        return self.has_tokens and not self.enabled
+
+    @property
+    def auth_changes(self) -> int:
+        """Grows whenever a node may begin or cease to require tokens."""
+        return self.state.switches + self.has_tokens
+
+    @property
+    def accepts_bootstrap_token(self) -> bool:
+        """Whether there are only users, and none of the revoked tokens can have been the bootstrap token."""
+        return self._has_only_users and not self._has_had_root
+
+    @property
+    def _has_had_root(self) -> bool:
+        return self._revoked == Revoked(had_root=True) or any(token.is_root for token in self)
+
+    @property
+    def _has_only_users(self) -> bool:
+        return all(isinstance(token, User) for token in self)
+
+    @property
+    def _revoked(self) -> Revoked | None:
+        stored = self.table.get(_REVOKED)
+        return None if stored is None else _decode_revoked(stored)
+
+    def _derive(self) -> None:
+        self.enabled = self.state.enabled
+        self.has_tokens = self._revoked is not None or not self._has_only_users
 
     @property
     def count(self) -> int:
@@ -326,19 +367,29 @@ class TokenTable:
                     raise ValueError(f"the record of token {key!r} is that of {token.id!r}")
             for stored in self.table.read(_ROLES, _STATE, ROLES_MAX).values:
                 _role(stored)
-            self.enabled = self.state.enabled
+            self._derive()
         except msgspec.MsgspecError as error:
             raise ValueError(f"a record of a token can't be read: {error}") from error
 
     def set(self, token: Token) -> None:
         self._reindex(token.id, token)
         self.table.set(token.id.encode(), _encode(token))
+        self.has_tokens |= not isinstance(token, User)
         self.version += 1
 
-    def delete(self, token_id: str) -> None:
-        self._reindex(token_id, None)
-        self.table.delete(token_id.encode())
+    def revoke(self, token: Token, level: int) -> None:
+        """Removes a token or a user, by the rules of the protocol `level`."""
+        self._reindex(token.id, None)
+        self.table.delete(token.id.encode())
+        if level >= WITH_LASTING_TOKENS and not isinstance(token, User):
+            self.note_revoked(is_root=token.is_root)
+        self._derive()
         self.version += 1
+
+    def note_revoked(self, *, is_root: bool) -> None:
+        """Records that the cluster has had a token which the table lacks."""
+        self.table.set(_REVOKED, _encode(Revoked(is_root or self._revoked == Revoked(had_root=True))))
+        self.has_tokens = True
 
     def _reindex(self, token_id: str, new: Token | None) -> None:
         """Call this before the record changes."""
@@ -358,13 +409,18 @@ class TokenTable:
         ids = {token.id for token in other}
         removed = sum(token.id not in ids for token in self)
         before, after = self._rows(), other._rows()
+        # `other` may be from another history, or from a release that kept no record of revocations.
+        forgets_root = self._has_had_root and not other._has_had_root
+        forgets_tokens = self.has_tokens and not other.has_tokens
         for key in sorted(before.keys() - after.keys()):
             self.table.delete(key)
         for key, record in after.items():
             if before.get(key) != record:
                 self.table.set(key, record)
         self._index = None
-        self.enabled = self.state.enabled
+        if forgets_root or forgets_tokens:
+            self.note_revoked(is_root=forgets_root)
+        self._derive()
         self.version += 1
         return removed
 
@@ -377,10 +433,23 @@ class TokenTable:
         self.table.set(_ROLES + role.name.encode(), _encode(role))
         self.version += 1
 
-    def delete_role(self, name: str) -> None:
-        """Users lose the role, as in etcd. Other tokens keep its name."""
+    def delete_role(self, name: str, level: int) -> None:
+        """Users and tokens lose the role, as in etcd."""
         self.table.delete(_ROLES + name.encode())
         for user in self.users.values():
             if name in user.roles:
                 self.set(user.without(name))
+        self.withdraw_role(name, level)
         self.version += 1
+
+    def withdraw_role(self, name: str, level: int) -> None:
+        """Removes a role that doesn't exist from the tokens that name it. Call this also before a role is
+        created: a deletion at an older `level` has left its name behind, and so does a token's creation that
+        races with a deletion."""
+        # An etcd client may call a role "admin", but a token's grant of that name is the built-in one.
+        if level < WITH_LASTING_TOKENS or name in BUILT_IN:
+            return
+        for token in list(self):
+            grants = tuple(grant for grant in token.grants if grant.role != name)
+            if grants != token.grants:
+                self.set(msgspec.structs.replace(token, grants=grants))

@@ -46,6 +46,14 @@ def is_wildcard(host: str) -> bool:
         return re.fullmatch(r"0+(\.0+){0,3}", host) is not None  # Resolvers accept short forms such as 0.
 
 
+def is_loopback(host: str) -> bool:
+    """Whether only this machine can reach the host. No name is resolved."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host.lower().rstrip(".") == "localhost"
+
+
 def both_families(host: str) -> str | None:
     """Returns the host to pass to `loop.create_server`. Linux treats `::` as every address, but asyncio
     treats it as IPv6 only and needs None for both families."""

@@ -35,7 +35,7 @@ from raftkv.node.drill import exit_when_stdin_closes
 from raftkv.node.peers.forming import NO_BACKUP, HasBackup
 from raftkv.restore.automatic import Decision, Restore, Wait, decide, manual_restore
 from raftkv.restore.inspection import inspect_store
-from raftkv.restore.restore import NewCluster, needs_auth_flag, open_store, restore_from
+from raftkv.restore.restore import NewCluster, open_store, restore_from
 from raftkv.restore.restore_plan import automatic_plan
 from raftkv.restore.values import Destination
 from raftkv.storage.snapshot.directory import DirectoryStore
@@ -81,7 +81,7 @@ def _decide(request: Request) -> Decision:
     inspection = inspect_store(
         settings.url, open_with_keys, mirror_url=settings.mirror_url, instance=request.identity.instance
     )
-    return decide(inspection, request.members, requires_tokens=settings.requires_tokens)
+    return decide(inspection, request.members)
 
 
 def _new_membership(wanted: Membership, source: Timeline) -> Membership:
@@ -139,9 +139,6 @@ def _stage(request: Request, planned: Membership, target: Target, report: Callab
         loss=None,  # The decision has included the checks of a strict restore.
     )
     recovered, restored = restore_from(url, target, new, report, _progress_lines(report))
-    if needs_auth_flag(recovered.machine) and not request.settings.requires_tokens:
-        # The backup or this node's settings have changed since the decision.
-        raise BadRequest("the backup has tokens: start this node with --auth tokens")
     return Staged(restored.membership, recovered.machine.revision, text_of(recovered.last_write_ms))
 
 

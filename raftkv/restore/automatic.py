@@ -48,7 +48,6 @@ class Current:
 
     cluster: str
     members: tuple[Member, ...] = ()  # its latest members; empty if its backup is unreadable
-    needs_auth_flag: bool = False  # It has tokens, which only `--auth tokens` enforces.
     is_mirror_missing: bool = False  # It had a mirror, and this node's `--mirror` is empty.
     possible_losses: tuple[str, ...] = ()  # what a strict restore would reject, or warn of
 
@@ -83,8 +82,8 @@ class Wait:
 Decision = Bootstrap | Restore | Wait
 
 
-def decide(inspection: Inspection, members: Sequence[Member], *, requires_tokens: bool) -> Decision:
-    """`members` are the configured ones, and `requires_tokens` is whether this node has `--auth tokens`."""
+def decide(inspection: Inspection, members: Sequence[Member]) -> Decision:
+    """`members` are the configured ones."""
     options = inspection.options
     match inspection.found:
         case Empty():
@@ -99,12 +98,12 @@ def decide(inspection: Inspection, members: Sequence[Member], *, requires_tokens
                 f"possible an hour after a cluster has stopped. {manual_restore(f'{options} --cluster ID')}"
             )
         case Current() as current:
-            return _decide_on(current, options, members, requires_tokens=requires_tokens)
+            return _decide_on(current, options, members)
         case other:
             assert_never(other)
 
 
-def _decide_on(found: Current, options: str, members: Sequence[Member], *, requires_tokens: bool) -> Decision:
+def _decide_on(found: Current, options: str, members: Sequence[Member]) -> Decision:
     manually = manual_restore(f"{options} --cluster {found.cluster}")
     if found.members and _addresses(found.members) != _addresses(members):
         return Wait(
@@ -120,12 +119,6 @@ def _decide_on(found: Current, options: str, members: Sequence[Member], *, requi
         return Wait(
             f"the backup of cluster {found.cluster} may be missing writes: {doubts}. "
             f"{manual_restore(f'--from URL --cluster {found.cluster}')}"
-        )
-    if found.needs_auth_flag and not requires_tokens:
-        return Wait(
-            f"the backup of cluster {found.cluster} has tokens, but this node would serve every key without "
-            "one. Start the nodes with --auth tokens (`raftkv up`: --auth). With Helm, set "
-            "auth.enabled=true, and then delete the waiting pods"
         )
     return Restore(found.cluster)
 

@@ -56,10 +56,6 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     machine = loaded.machine
     if machine.tokens.enabled:
         report(f"authentication is enabled, with {counted(len(machine.tokens.users), 'user')}")
-    elif loaded.had_auth:
-        report(
-            "WARNING: the saved cluster ran with --auth tokens. Without that flag, the new one is open to all"
-        )
     _warn_of_unwritable_items(machine, report)
     keys, leases = count_survivors(machine, report)
     content = f"{counted(keys, 'key')}, {counted(leases, 'lease')}"

@@ -122,11 +122,9 @@ def _examine(
     check = SourceCheck(store, url, Target(cluster=cluster), lambda _: None, is_drill=False)
     check.find_possible_losses(url, policy, open_store)
     losses = filter(None, (*check.losses, *warnings, staleness_of(backup)))
-    tokens = backup.newest_tokens()
     return Current(
         cluster,
         members=membership.members,
-        needs_auth_flag=tokens.has_tokens and not tokens.state.enabled,
         is_mirror_missing=bool(mirror_url and is_mirror_empty and membership.copies),
         possible_losses=tuple(dict.fromkeys(losses)),
     )

@@ -38,7 +38,6 @@ from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
-from raftkv.kv.machine import Machine
 from raftkv.model import AutomaticRestore, Member, Membership
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.peers.identity import generate_id, unfinished_claimant
@@ -60,11 +59,6 @@ from raftkv.restore.values import Destination, copy_to_cluster, has_values
 from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.storage.snapshot.codec import time_of
 from raftkv.system.phrases import counted
-
-
-def needs_auth_flag(machine: Machine) -> bool:
-    """Whether the state has tokens that only `--auth` enforces. A backup has no settings of the nodes."""
-    return machine.tokens.has_tokens and not machine.tokens.state.enabled
 
 
 @contextmanager

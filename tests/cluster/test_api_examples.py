@@ -32,7 +32,7 @@ def test_every_operation_has_an_example_that_returns_a_documented_success(tmp_pa
         Walk(tmp_path, environment={"PATH": PATH}, base_port=find_base_port(NODES)) as walk,
         Shell(tmp_path, {}) as shell,
     ):
-        walk.run_page(START_CLUSTER)
+        walk.run_page(START_CLUSTER.replace("--detach", "--detach --no-auth"))
         shell.run(REPORT_STATUS)
         for title, operation in operations.items():
             shown = example(operation["operationId"])

@@ -112,15 +112,9 @@ def test_nodes_wait_until_each_mistake_is_corrected(cluster, tmp_path):
         file.write(f"\n{key}\n")
 
     (tmp_path / "store").rename(tmp_path / "unmounted")
-    cluster.auth = False
-    cluster.start("n3")
-    cluster.auth = True
     cluster.start_all()
     wait_blocked(cluster, "n1", "is mounted")
     (tmp_path / "unmounted").rename(tmp_path / "store")
-    wait_blocked(cluster, "n3", "--auth tokens")
-    assert cluster.stop("n3") == 0
-    cluster.start("n3")
     with connect(cluster) as client:
         assert client.get("first").value == LARGE
 

@@ -67,6 +67,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
         api=back,
         raft=raft,
         secret="s" * 64,
+        auth="off",
         snapshots=(tmp_path / "store").as_uri(),
     )
     with node, subprocess.Popen([find_program(request.param), *options, config]) as proxy:

@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection
 
 import pytest
@@ -116,18 +117,23 @@ def test_a_node_without_its_backup_key_reports_no_value_as_lost(port, monkeypatc
     assert (problem["code"], "--backup-key-file" in problem["detail"]) == ("store_unavailable", True), problem
 
 
-def test_a_local_restore_says_that_it_is_open_and_accepts_auth(port):  # noqa: F811
+def test_a_local_restore_requires_the_tokens_until_told_otherwise(port):  # noqa: F811
     url = f"http://127.0.0.1:{port}"
     detach("--auth")
     run("backup", "create", "saved", "--endpoints", url, "--token-file", str(DATA / "admin-token"))
     down()
-    restored = run("backup", "restore", "--from=saved", "--data-dir=new", "--nodes=1", f"--base-port={port}")
-    assert "serves every key without a token" in restored.stderr
+    run("backup", "restore", "--from=saved", "--data-dir=new", "--nodes=1", f"--base-port={port}")
+    stop = partial(run, "down", "--data-dir=new")
+    assert "--no-auth" in detach("--data-dir=new", code=1)
     assert "rejects the administrator token" in detach("--data-dir=new", "--auth", code=1)
     shutil.copy(DATA / "admin-token", "new")
     detach("--data-dir=new", "--auth")
     assert get(f"{url}/v1/kv/any").status == 401
-    assert "formed with tokens" in detach("--data-dir=new", "--no-auth", code=2)
+    assert "running with tokens" in detach("--data-dir=new", "--no-auth", code=2)
+    for flags in (["--no-auth"], []):  # The choice is saved.
+        stop()
+        detach("--data-dir=new", *flags)
+        assert get(f"{url}/v1/kv/any").status == 404
 
 
 @pytest.fixture(scope="module")

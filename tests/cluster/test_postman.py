@@ -64,7 +64,9 @@ def test_collection_passes_on_a_live_cluster(local: LocalCluster, tmp_path: Path
     run = json.loads(report.read_text())["run"]
     assert run["failures"] == []
     sent = {execution["item"]["name"] for execution in run["executions"] if "response" in execution}
-    assert sent == {operation["name"] for operation in ALL}
+    skipped = {operation["name"] for operation in ALL} - sent
+    assert len(skipped) == (0 if local.auth else 6)  # An open cluster creates no token.
+    assert all("token" in name for name in skipped)
     assert run["stats"]["assertions"]["total"] > 3 * len(ALL)
     assert run["stats"]["assertions"]["failed"] == 0
     responses = [execution for execution in run["executions"] if "response" in execution]

@@ -65,21 +65,21 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         assert files_in(store) == before
 
 
-def test_a_download_after_a_rollback_says_how_to_keep_the_later_tokens(tmp_path: Path) -> None:
+def test_a_download_after_a_rollback_has_the_tokens_that_its_source_knows(tmp_path: Path) -> None:
     store = (tmp_path / "store").as_uri()
     with operating(tmp_path, "--snapshots", store, auth=True) as operator, operator.client() as client:
         cluster = operator.cluster
 
-        def download(directory: str, *flags: str) -> tuple[set[str], bool]:
-            output = operator.run("backup", "download", "latest", tmp_path / directory, *flags)
+        def download(directory: str, *flags: str) -> set[str]:
+            operator.run("backup", "download", "latest", tmp_path / directory, *flags)
             with open_store((tmp_path / directory).as_uri(), ()) as copies:
                 tokens = BackupHistory(copies, client.status()["cluster_id"], print).newest_tokens()
-            return {token.name for token in tokens} - {"bootstrap"}, "--from into a new directory" in output
+            return {token.name for token in tokens} - {"bootstrap"}
 
         for name in ("kept", "revoked"):
             client.create_token(name, [("read", "")])
         client.create_snapshot()
-        assert download("healthy") == ({"kept", "revoked"}, False)
+        assert download("healthy") == {"kept", "revoked"}
         cluster.stop("n1")
         shutil.copytree(cluster.node_dir("n1"), tmp_path / "copy")
         operator.restart()
@@ -92,8 +92,8 @@ def test_a_download_after_a_rollback_says_how_to_keep_the_later_tokens(tmp_path:
         wait_until(lambda: client.status()["archive"]["diverged"])
         client.revoke_token("kept")
 
-        assert download("through a node") == (set(), True)
-        assert download("from the store", "--from", store) == ({"kept", "later"}, False)
+        assert download("through a node") == set()
+        assert download("from the store", "--from", store) == {"kept", "later"}
 
 
 @pytest.mark.parametrize(("nodes", "order"), [(1, "together"), (3, "together"), (3, "leader last")])

@@ -460,6 +460,35 @@ def test_a_node_from_an_older_disk_changes_nothing_and_moves_to_an_empty_store(
         check_restorable(site, site.url("store"), revision)
 
 
+@pytest.mark.parametrize("snapshot_has_token", [True, False])
+def test_a_revoked_bootstrap_token_never_returns(tmp_path: Path, snapshot_has_token: bool) -> None:
+    port, copy = find_base_port(1), str(tmp_path / "copy")
+    with LocalCluster(tmp_path / "old", nodes=1, base_port=port, auth=snapshot_has_token) as old:
+        old.start_all()
+        old.wait_ready()
+        with SyncClient(old.api_urls(), token=old.token, timeout_s=60) as client:
+            client.put("secret", "value")
+            client.create_snapshot()
+        old.stop_all()
+        old.auth = True
+        old.start_all()
+        old.wait_ready()
+        with SyncClient(old.api_urls(), token=old.token, timeout_s=60) as client:
+            successor = client.create_token("successor", [("admin", "")])["token"]
+            client.revoke_token("bootstrap")
+        environment = {"RAFTKV_ENDPOINTS": old.api_url("n1"), "RAFTKV_TOKEN": successor}
+        CliRunner().invoke(cli, ["backup", "download", "latest", copy], env=environment)
+    restore = ["backup", "restore", f"--from={copy}", f"--data-dir={tmp_path / 'new'}", "--nodes=1"]
+    restored = CliRunner().invoke(cli, [*restore, f"--base-port={port}"])
+    assert (restored.exit_code, "no valid administrator token" in restored.output) == (0, True)
+    shutil.copy(old.token_path, tmp_path / "new")
+    for auth in (True, False):
+        with LocalCluster(tmp_path / "new", nodes=1, base_port=port, auth=auth) as new:
+            new.start_all()
+            wait_until(lambda: new.get("n1", "/readyz").status == 200)
+            assert new.get("n1", "/v1/kv/secret").status == 401
+
+
 def test_a_download_from_the_nodes_keeps_revoked_tokens_revoked(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "nodes", nodes=1, base_port=find_base_port(1), auth=True) as cluster:
         cluster.start_all()

@@ -20,6 +20,7 @@ from raftkv.errors import Unauthenticated
 from raftkv.kv.tokens import Permission, RangeRole, User
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
+from raftkv.raft.protocol import PROTOCOL
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http
 from tests.contract.tokens import SampleToken, install_token, make_token
@@ -98,7 +99,8 @@ async def test_a_certificate_has_its_tokens_permissions_on_every_node(deployment
             await bob("GET", "/v1/kv/other", headers=deployment.admin.headers)
         ).status == 404  # its own token
     for node in (deployment.leader, deployment.follower):
-        node.consensus.machine.tokens.delete(token)
+        tokens = node.consensus.machine.tokens
+        tokens.revoke(tokens.get(token), PROTOCOL)
         assert (await deployment.client(node, "alice")("PUT", "/v1/kv/app/x", b"v")).status == 401
 
 

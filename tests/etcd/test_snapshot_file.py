@@ -44,7 +44,7 @@ def test_stale_tokens_do_not_return_from_a_file_that_has_been_through_etcd():
     machine = machine_of(
         [users.AddUser(True, root), users.GrantRole(True, "root", "root"), users.SwitchAuth(True, True)]
     )
-    data = saved(machine, meanwhile=lambda: machine.tokens.delete(root.id))
+    data = saved(machine, meanwhile=lambda: machine.tokens.revoke(root, machine.level))
     tokens = snapshot_file.load(data).machine.tokens
     assert (tokens.enabled, tokens.users["root"].roles) == (True, ("root",))
 
@@ -374,7 +374,7 @@ def test_leases_keep_their_keys_and_are_never_shortened():
 
     leases = loaded.machine.leases
     assert (leases.get(lease).ttl_ms, leases.keys_of(lease), leases.count) == (2000, [b"a"], 1)
-    assert (loaded.verified, unhashed.verified, loaded.had_auth) == (True, False, False)
+    assert (loaded.verified, unhashed.verified) == (True, False)
     assert loaded.machine.state_hash == unhashed.machine.state_hash
 
 

@@ -19,6 +19,7 @@ from raftkv.api.etcd.snapshot import file as snapshot_file
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import SetRole, users
 from raftkv.kv.tokens import PERMISSIONS_MAX, TOKENS_MAX, Grant, Permission, Role, User
+from tests.contract.tokens import make_token
 from tests.etcd.peers import ETCD, real_etcd
 from tests.etcd.programs import newest
 from tests.etcd.snapshot_files import database, etcdctl, machine_of, saved
@@ -106,14 +107,8 @@ def test_the_copy_of_a_cluster_that_requires_tokens_is_not_open(tmp_path):
         ("root",),
         b"",
     )
-    restore = [
-        "backup",
-        "restore",
-        f"--from={tmp_path}/db",
-        f"--data-dir={tmp_path}/data",
-        "--member=n1=h:1,http://h:2",
-    ]
-    assert "WARNING: the saved cluster ran with --auth tokens" in CliRunner().invoke(cli, restore).output
+    machine.tokens.set(make_token(("admin", b"")).record)
+    assert snapshot_file.load(saved(machine, tokens_required=True)).machine.tokens.closes_cluster
 
 
 @pytest.mark.parametrize(

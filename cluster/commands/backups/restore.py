@@ -38,11 +38,9 @@ from cluster.commands.wording import findings_only_option, instruct, warn
 from cluster.local.backup_settings import BackupSettings, save_backups
 from cluster.local.data_directory import (
     NODES_MAX,
-    leave_auth_undecided,
     locked,
     own_store,
     resolve_settings,
-    warn_if_auth_is_undecided,
 )
 from raftkv.backup.reading.recovery import Target
 from raftkv.config.load import Config, load
@@ -51,7 +49,7 @@ from raftkv.model import Member
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.restore import Revisions
 from raftkv.restore.locations import new_store_url
-from raftkv.restore.restore import NewCluster, needs_auth_flag, restore_from
+from raftkv.restore.restore import NewCluster, restore_from
 from raftkv.restore.source_check import LossPolicy
 from raftkv.restore.values import Destination, has_values
 
@@ -246,9 +244,6 @@ def restore(members: tuple[Member, ...], only: str | None, **others: Any) -> Non
 
     The backup is verified before it is restored, and the target directories must be empty. The restored
     cluster has a new cluster ID, so members of the original cluster cannot join it.
-
-    A backup contains tokens but not settings, so the restored nodes require the tokens only if you start them
-    with --auth.
     """
     if only is not None:
         members = members or members_from_environment()
@@ -274,11 +269,6 @@ def _restore_local_cluster(options: _Options) -> None:
         machine = _restore_into(options, layout.node_dirs(), layout.members())
         uses_store = options.snapshots or has_values(machine)
         save_backups(data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None)
-        # The restored data has tokens, but a backup doesn't say whether the nodes required them. Let the next
-        # `raftkv up` choose --auth or --no-auth.
-        if needs_auth_flag(machine):
-            leave_auth_undecided(data_dir)
-            warn_if_auth_is_undecided(data_dir)
     # `raftkv up` finds the store in its own directory without being told.
     store_argument = _snapshots_argument(machine, values) if options.snapshots else ""
     click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{store_argument}")
@@ -320,8 +310,6 @@ def print_serve_commands(directories: dict[str, Path], machine: Machine, values:
         instruct(
             f"  {name}: raftkv serve --name {name} --data-dir {shlex.quote(str(directory))}{store_argument} …"
         )
-    if needs_auth_flag(machine):
-        instruct("note: the data has tokens, but only nodes with --auth tokens require them", err=True)
 
 
 def explain_copy(old: Original, members: tuple[Member, ...]) -> None:

@@ -33,12 +33,10 @@ from cluster.local.data_directory import (
     command_for,
     has_members,
     has_offloaded_values,
-    leave_auth_undecided,
     locked,
     own_store,
     resolve_settings,
     save_flags,
-    warn_if_auth_is_undecided,
     warn_of_dropped_flags,
 )
 from cluster.local.layout import Layout
@@ -140,8 +138,8 @@ Examples:
 @click.option(
     "--auth/--no-auth",
     default=None,
-    help="Enable authentication. The administrator token is stored in DATA_DIR/admin-token. [default: no, "
-    "or the saved value]",
+    help="Require tokens, or serve every client without one. The administrator token is stored in "
+    "DATA_DIR/admin-token. A cluster that has had tokens needs one of the two. [default: the saved value]",
 )
 @click.option(
     "--snapshots",
@@ -313,7 +311,7 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
     if options.restore_from is None:
         return backups
     store = backups.url or own_store(data_dir).as_uri()
-    has_tokens = _restore(
+    _restore(
         settings.layout(data_dir),
         options.restore_from,
         old_cluster=options.cluster,
@@ -321,8 +319,6 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
         store=store,
         is_copy=options.copy,
     )
-    if has_tokens and options.auth is None:
-        leave_auth_undecided(data_dir)
     if backups.url is None and not options.overrides_store and has_offloaded_values(data_dir):
         # The restore has created the default store, so later runs need its key.
         backups = replace(backups, to_save=BackupSettings.of(store, backups.key_file))
@@ -336,7 +332,6 @@ def _run_cluster(
     """Runs the nodes until they are stopped, and returns the exit code."""
     data_dir = options.data_dir
     store_options = _store_options(backups.url, backups.key_file, options)
-    warn_if_auth_is_undecided(data_dir)
     warn_of_dropped_flags(data_dir, options.serve_flags.union(*store_options))
     notices = BackupNotices(data_dir)
     token_path = settings.layout(data_dir).token_path
@@ -464,14 +459,14 @@ def _renew_certificates(directory: Path) -> None:
 
 def _restore(
     layout: Layout, url: str, *, old_cluster: str, key_file: Path | None, store: str, is_copy: bool
-) -> bool:
+) -> None:
     """Fills the nodes' directories from the backup at `url`. Offloaded values are copied from there to
-    `store`. Returns whether the backup has tokens that only `--auth` enforces."""
+    `store`."""
     # Imported here, because most runs restore nothing.
     from cluster.commands.backups.store_options import exit_on_raftkv_error
     from cluster.commands.progress import ProgressBar
     from raftkv.backup.reading.recovery import Target
-    from raftkv.restore.restore import NewCluster, needs_auth_flag, restore_from
+    from raftkv.restore.restore import NewCluster, restore_from
     from raftkv.restore.values import Destination
     from raftkv.storage.encryption import DiskKeys
 
@@ -485,5 +480,4 @@ def _restore(
             is_copy=is_copy,
             is_local=True,
         )
-        recovered, _ = restore_from(url, Target(cluster=old_cluster), new, bar.report, bar.show)
-    return needs_auth_flag(recovered.machine)
+        restore_from(url, Target(cluster=old_cluster), new, bar.report, bar.show)

@@ -14,6 +14,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, MutableSet
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -166,7 +167,9 @@ class ApiServer:
         self.limits = limits
         self._published_urls = dict(published_urls)
         self.metrics = Metrics(derive=None if other is None else other.derive_metrics)
-        self.security = security or Security()
+        self.security = replace(
+            security or Security(), is_closed=lambda: service.machine.tokens.closes_cluster
+        )
         self.requests = requests or RequestLog()
         self.port = 0  # `open` sets both ports to those that it has bound.
         self.ops_port: int | None = None  # It stays None without a listener for probes and metrics.
@@ -202,8 +205,8 @@ class ApiServer:
         self.last_client: str | None = None
 
         self.hasher = Hasher()
-        needs_tokens = self.security.auth == "tokens"
-        sites = AllowedSites(hosts, origins, any_host=needs_tokens or self.security.api is not None)
+        auth = self.security.auth
+        sites = AllowedSites(hosts, origins, any_host=auth == "tokens" or self.security.api is not None)
         self.guard = Guard(
             lambda: service.machine.tokens,
             self.hasher,
@@ -212,9 +215,7 @@ class ApiServer:
             attestations=attestations,
             sign_ins=sign_ins,
         )
-        self.access_control = AccessControl(
-            self.guard, service, sites, audit, attestations, required=needs_tokens
-        )
+        self.access_control = AccessControl(self.guard, service, sites, audit, attestations, auth=auth)
         self.heads = Heads(limits, sites)
         self._snapshot_operations = Operations()
         self.pipeline = self._make_pipeline(route, other, cluster_name)

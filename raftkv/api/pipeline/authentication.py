@@ -10,8 +10,11 @@
 where it is accessed: see `reader.py` for reads, `authorization.py` for commands, and
 `api/rest/admin/access.py` for tokens.
 
-With `--auth off`, no request needs a token until etcd's `auth enable`. `check_site` still applies, and
-administrative actions are still audited.
+    --auth tokens     every request needs a token
+    --auth off        no request needs one, until etcd's `auth enable`
+    neither           like `off` while the cluster has never had a token, and like `tokens` from then on
+
+Without authentication, `check_site` still applies, and administrative actions are still audited.
 """
 
 from __future__ import annotations
@@ -35,10 +38,7 @@ DENIALS = (Unauthenticated, Forbidden, RateLimited)
 
 
 class AccessControl:
-    """Decides who a caller is, and what it may do.
-
-    `required` is set by `--auth tokens`. No replicated state can override it.
-    """
+    """Decides who a caller is, and what it may do. `auth` is the node's `--auth`."""
 
     def __init__(
         self,
@@ -48,9 +48,10 @@ class AccessControl:
         audit: Audit | None = None,
         attestations: Attestations | None = None,
         *,
-        required: bool,
+        auth: str | None,
     ) -> None:
-        self.required = required
+        self._always_requires = auth == "tokens"
+        self._follows_tokens = auth is None
         self.hasher = guard.hasher
         self._guard = guard
         self._consensus = service.consensus
@@ -60,6 +61,11 @@ class AccessControl:
         self.audit = audit or Audit()
 
     @property
+    def required(self) -> bool:
+        """Whether clients need a token, whatever etcd's `auth enable` and `auth disable` say."""
+        return self._always_requires or (self._follows_tokens and self._consensus.machine.tokens.has_tokens)
+
+    @property
     def guard(self) -> Guard | None:
         """The token verifier, or None while authentication is off. This can change whenever the log is
         applied.
@@ -67,7 +73,20 @@ class AccessControl:
         The state is read on every call. Caching it until a notification would be faster, but a missed
         notification would leave the node without authentication.
         """
-        return self._guard if self.required or self._consensus.machine.tokens.enabled else None
+        if self._always_requires:
+            return self._guard
+        tokens = self._consensus.machine.tokens
+        return self._guard if tokens.enabled or (tokens.has_tokens and self._follows_tokens) else None
+
+    def check_first_token(self) -> None:
+        """Raises Forbidden if a new token would lock out the clients that this node serves without one."""
+        if self._follows_tokens and self.guard is None:
+            raise Forbidden(
+                "this cluster is open, and its first token would lock out every client that has none. To "
+                "require tokens, restart the nodes with --auth tokens and a --bootstrap-token-file (`raftkv "
+                "up --auth`). To create tokens while it stays open, restart them with --auth off (`raftkv up "
+                "--no-auth`)"
+            )
 
     async def close(self) -> None:
         await self._guard.close()
@@ -134,7 +153,7 @@ class AccessControl:
 
         None means that this exception does not apply, so the request goes on to `identify`.
         """
-        if self.guard is None or self.required:
+        if self._always_requires or not self._consensus.machine.tokens.enabled:
             return None
         return self._guard.monitor(self.credentials(head, certificate))
 

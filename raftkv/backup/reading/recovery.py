@@ -244,6 +244,11 @@ class BackupHistory(Timeline):
         revoked = machine.tokens.replace(tokens)
         if revoked:
             self._report(f"tokens: {revoked} that were revoked since stay revoked")
+        if machine.tokens.closes_cluster and not any(token.is_root for token in machine.tokens):
+            self._report(
+                'tokens: the backup has no valid administrator token. See "Recover from a lost administrator '
+                'token" in docs/operate/credential-rotation.md'
+            )
         last = self.last_membership()
         return replace(
             recovered,

@@ -22,7 +22,9 @@ from raftkv.kv.command import decode_entry
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import TokenCommand
+from raftkv.kv.operations.history import BeginTerm
 from raftkv.kv.tokens import TokenTable, User
+from raftkv.levels import WITH_LASTING_TOKENS
 from raftkv.storage.snapshot.codec import time_of
 from raftkv.storage.snapshot.loader import read_section
 
@@ -83,9 +85,16 @@ def _closest_tokens(
         for page in pages:
             machine.tokens.table.extend(page.keys, page.records)
         machine.tokens.load()
+        _raise_level(machine, manifest.membership.level)
         return machine, upload.index
     machine.tokens.replace(earlier.tokens)
+    _raise_level(machine, earlier.level)
     return machine, earlier.applied_index
+
+
+def _raise_level(machine: Machine, level: int) -> None:
+    """Token commands must be replayed by the rules that the cluster applied."""
+    machine.open_history.raise_level(level, machine.log_time_ms)
 
 
 def _apply_download(timeline: Timeline, machine: Machine, last: int) -> int:
@@ -126,6 +135,8 @@ def _apply_token_commands(machine: Machine, payload: bytes) -> None:
         for command in commands:
             if isinstance(command, TokenCommand):
                 command.apply(machine, machine.revision + 1)
+            elif isinstance(command, BeginTerm):
+                _raise_level(machine, command.cluster_level)
 
 
 class Download(msgspec.Struct, frozen=True, kw_only=True):
@@ -148,13 +159,15 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
             newest = TokenTable()
             for key, record in self.records:
                 newest.table.set(key, record)
+            newest.load()
             tokens.replace(newest)
         elif self.valid_ids is not None:
             for token in list(tokens):
-                # Users are in the same table, but a node's list of tokens omits them, and so does
-                # `valid_ids`.
+                # Users are in the same table, but `valid_ids` omits them.
                 if token.id not in self.valid_ids and not isinstance(token, User):
-                    tokens.delete(token.id)
+                    tokens.revoke(token, WITH_LASTING_TOKENS)
+            if self.valid_ids and tokens.accepts_bootstrap_token:  # The snapshot is older than all of them.
+                tokens.note_revoked(is_root=True)
 
 
 def records_of(tokens: TokenTable) -> tuple[tuple[bytes, bytes], ...]:

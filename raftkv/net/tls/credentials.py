@@ -159,14 +159,25 @@ class Security:
 
     api: Credentials | None = None
     peer: Credentials | None = None
-    auth: str = "off"
+    auth: str | None = None  # `--auth`
+    # Whether the cluster's tokens are what closes a node without `--auth` (`TokenTable.closes_cluster`).
+    is_closed: Callable[[], bool] = bool
     keys: tuple[Keys, ...] = ()  # The secret keys that are reloaded when their files change.
     issuer_errors: Callable[[], Sequence[str]] = tuple  # why the keys of OIDC providers can't be fetched
 
     @property
+    def requires_tokens(self) -> bool:
+        """Whether clients need a token, other than because of etcd's `auth enable`."""
+        return self.is_closed() if self.auth is None else self.auth == "tokens"
+
+    @property
     def off(self) -> list[str]:
         """The parts that are off, by their names in `/v1/status`."""
-        states = {"tls": self.api is not None, "peer_tls": self.peer is not None, "auth": self.auth != "off"}
+        states = {
+            "tls": self.api is not None,
+            "peer_tls": self.peer is not None,
+            "auth": self.requires_tokens,
+        }
         return [name for name, on in states.items() if not on]
 
     @property

@@ -248,7 +248,8 @@ def api_page() -> str:
         "In addition to the [error codes](#error-codes) listed for each endpoint, any request can fail with "
         "one of the following: " + ", ".join(f"`{code}`" for code in usual) + ".",
         "## Running the examples",
-        "Each endpoint has a curl example for the local cluster that `scripts/up` starts. An example first "
+        "Each endpoint has a curl example for the local cluster that `scripts/up` starts. Those that create "
+        "a token need `scripts/up --no-auth`. An example first "
         "creates any resource that it requires, such as a lease, and uses `jq` to extract the ID. The sample "
         "responses illustrate the format, so your values will differ.",
         "> **Warning:** Some examples delete data or change the cluster membership. Do not run them against "

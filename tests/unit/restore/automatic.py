@@ -26,7 +26,7 @@ def start(backups, disk=None, *, store="store", mirror="", keys=NOT_ENCRYPTED):
         if data.stored.founding is not None:
             return None
         urls = ((root / store).as_uri(), mirror and (root / mirror).as_uri())
-        settings = AutoRestoreSettings(*urls, {}, requires_tokens=False, module=run.__module__)
+        settings = AutoRestoreSettings(*urls, {}, module=run.__module__)
         identity = data.stored.identity
         wanted = Membership("", MEMBERS, (("n1", identity.instance),), level=LEVEL_MIN)
         request = Request(settings, keys, identity, MEMBERS, str(data.path / STAGING_DIRECTORY), wanted)

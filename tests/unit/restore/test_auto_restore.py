@@ -26,12 +26,11 @@ from raftkv.node.auto_restore import Blocked, Inspected
 from raftkv.node.data_directory import STAGING_DIRECTORY
 from raftkv.node.peers.forming import NO_BACKUP
 from raftkv.node.related_clusters import RelatedClusters
-from raftkv.restore.automatic import Current, Inspection, decide
 from raftkv.restore.inspection import inspect_store
 from raftkv.restore.restore import open_store
 from raftkv.storage.encryption import DiskKeys
 from tests.unit.cluster.commands.running import run as run_command
-from tests.unit.restore.automatic import MEMBERS, A, B, C, opened, source_of, start
+from tests.unit.restore.automatic import A, B, C, opened, source_of, start
 from tests.unit.restore.branches import Backups
 
 WRITES = [Put(b"key", b"%d" % number) for number in range(6)]
@@ -264,14 +263,6 @@ def test_a_crash_at_any_sync_resumes(backups, tmp_path):
                 assert not (data.path / STAGING_DIRECTORY).exists()
                 assert source_of(start(trial)) == data.stored.identity.cluster, step
     assert step > 20
-
-
-def test_a_node_without_authentication_is_not_advised_to_restore_manually():
-    inspection = Inspection("--from URL", Current(A, members=MEMBERS, needs_auth_flag=True))
-    reason = decide(inspection, MEMBERS, requires_tokens=False).reason
-    assert "auth.enabled=true" in reason
-    assert "kubernetes recover" not in reason
-    assert "backup restore" not in reason
 
 
 @pytest.mark.parametrize("are_related", [True, False], ids=["successors", "other deployments"])

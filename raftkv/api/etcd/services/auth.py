@@ -8,7 +8,7 @@ has only a bcrypt hash, from which no token can be derived. The user's first sig
 from which the node derives and stores the hash that tokens are checked against (`users.CompletePassword`).
 
 `request.access_control.guard` is None while authentication is off. `request.access_control.required` means
-that the node runs with `--auth tokens`, so that it cannot be turned off.
+that `auth disable` cannot turn it off.
 """
 
 from __future__ import annotations

@@ -77,7 +77,6 @@ class Loaded:
 
     machine: Machine
     verified: bool  # False for a database without a hash, such as a copy of `member/snap/db`
-    had_auth: bool  # whether authentication was enabled
     # The protocol level of the raftkv cluster that saved the file, 1 if unknown, or None if etcd saved it.
     level: int | None
 
@@ -97,9 +96,7 @@ def load(data: bytes | mmap.mmap) -> Loaded:
         machine = _machine(database, digest[:HASH_BYTES])
     except (DecodeError, struct.error) as error:
         raise ValueError(f"it contains a damaged record: {error}") from error
-    return Loaded(
-        machine, verified=trailer_bytes > 0, had_auth=stored_auth.is_enabled(database), level=_level(database)
-    )
+    return Loaded(machine, verified=trailer_bytes > 0, level=_level(database))
 
 
 class SnapshotWriter:

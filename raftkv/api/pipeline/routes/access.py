@@ -77,7 +77,7 @@ ROUTES: tuple[Route, ...] = (
         "delete_role",
         "DELETE /v1/roles/{name}",
         "Delete a role",
-        {200: "The role was deleted and no longer grants any permissions."},
+        {200: "The role was deleted, and removed from its tokens."},
         access="cluster",
         problems=(*codes.WRITE, "role_not_found"),
     ),

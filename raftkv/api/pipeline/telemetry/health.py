@@ -16,7 +16,7 @@ def settings_of(status: NodeStatus, security: Security) -> dict[str, str]:
     uses = {certificate.use for port in security.ports for certificate in port.certificates}
     return shared_settings(
         store="" if status.archive is None else status.archive.store,
-        requires_token=security.auth == "tokens",
+        requires_token=security.requires_tokens,
         has_client_ca="client_ca" in uses,
     )
 

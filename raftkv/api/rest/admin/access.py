@@ -114,6 +114,8 @@ async def create_token(request: Request) -> Response:
     body = await read_body(request, CreateBody, _TOKEN_BODY)
     token_id, text = new_token()
     token = _requested_token(body, token_id, request)
+    if request.service.leads or "Authorization" not in request.headers:  # Else the leader may know the token.
+        request.access_control.check_first_token()
     request.audit_target = token_id
     if body.identity is None:
         created = await _create_secret_token(text, token, request)
@@ -121,12 +123,6 @@ async def create_token(request: Request) -> Response:
         created = await _create_identity_token(body.identity, token, request)
     if token.expires_ms != _requested_expiry_ms(body, token.created_ms):
         created["warning"] = _expiry_warning(token, request.caller)
-    elif request.access_control.guard is None:
-        created["warning"] = (
-            "authentication is off, so this token restricts nothing, and anyone can read and write every "
-            "key. To require tokens, start the nodes with --auth tokens, or create a local cluster with "
-            "`raftkv up --auth`"
-        )
     return json_response(201, created)
 
 

@@ -47,7 +47,7 @@ def _security_status(security: Security) -> schemas.Security:
     return {
         "tls": security.api is not None,
         "peer_tls": security.peer is not None,
-        "auth": security.auth,
+        "auth": "tokens" if security.requires_tokens else "off",
         "certificates": [
             {
                 "use": certificate.use,
@@ -138,6 +138,6 @@ class NodeHandlers:
 
     async def openapi(self, request: Request) -> Response:
         if self._document is None:
-            tokens = self._security.auth == "tokens"
+            tokens = self._security.requires_tokens
             self._document = await asyncio.to_thread(_api_description, tokens)  # don't block the event loop
         return Response(200, self._document)

@@ -23,7 +23,7 @@ from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.reading.tokens import Download, load_download, save_download
 from raftkv.errors import BadRequest, SnapshotDamaged, StoreUnavailable
 from raftkv.kv.machine import Machine
-from raftkv.kv.tokens import Token, User
+from raftkv.kv.tokens import Grant, Token, TokenTable, User
 from raftkv.model import Membership, Predecessor
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.restore.restore_plan import Claim, Records, RestorePlan, make_plan, read_plan
@@ -123,14 +123,24 @@ def test_an_unreadable_entry_ends_the_restore_and_is_named_in_the_warning(source
 
 
 def test_a_download_revokes_the_tokens_that_it_did_not_see_but_no_user() -> None:
-    kinds = {"valid": Token, "revoked": Token, "user": User}
-    table = Mock(
-        __iter__=lambda _: (kind(name, name, (), b"", b"", (1, 1, 1), 0) for name, kind in kinds.items())
-    )
+    table = TokenTable()
+    for name, kind in {"valid": Token, "revoked": Token, "user": User}.items():
+        table.set(kind(name, name, (), b"", b"", (1, 1, 1), 0))
 
     Download(time_ms=0, valid_ids=("valid",)).update(table)
 
-    table.delete.assert_called_once_with("revoked")
+    assert [token.id for token in table] == ["user", "valid"]
+
+
+@pytest.mark.parametrize("role", ["admin", "read", None], ids=["rotated", "only a reader", "no token yet"])
+def test_a_download_never_makes_room_for_the_bootstrap_token(role: str | None) -> None:
+    table = TokenTable()
+    if role is not None:
+        table.set(Token("old", "old", (Grant(role),), b"", b"", (1, 1, 1), 0))
+
+    Download(time_ms=0, valid_ids=("later",)).update(table)
+
+    assert (list(table), table.has_tokens, table.accepts_bootstrap_token) == ([], True, False)
 
 
 def test_a_download_counts_only_until_the_store_has_a_later_entry(source: Source) -> None:

@@ -25,8 +25,9 @@ from raftkv.backup.reading.replay import apply_entry
 from raftkv.backup.shipping.log_additions import UNKNOWN_MS
 from raftkv.errors import BadRequest, SnapshotMissing
 from raftkv.kv.command import encode, encode_entry
-from raftkv.kv.operations import CreateToken, Delete, RevokeToken, users
-from raftkv.kv.tokens import User
+from raftkv.kv.operations import CreateToken, Delete, DeleteRole, RevokeToken, SetRole, users
+from raftkv.kv.operations.history import BeginTerm
+from raftkv.kv.tokens import Grant, Role, User
 from tests.contract.tokens import make_token
 from tests.support.seeds import sample
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
@@ -351,6 +352,22 @@ def test_revoked_token_never_returns_without_a_warning(source, monkeypatch, seal
         assert not tokens or any("revoked tokens may be valid" in message for message in messages), lost
         if lost in ((), (f"{CLUSTER}.catalogue",)):
             assert not tokens, lost
+
+
+@pytest.mark.parametrize(("level", "grants"), [(5, 1), (14, 0)])
+def test_later_token_commands_are_replayed_at_the_level_of_the_log(source, level, grants):
+    token = make_token(("team", b"")).record
+    commands = {
+        5: SetRole(Role("team", (Grant("read"),))),
+        6: CreateToken(token),
+        15: BeginTerm(100, 1 << 20, 1 << 30, 0, cluster_level=level),
+        20: DeleteRole("team"),
+    }
+    for index, command in commands.items():
+        source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), [encode(command)]))
+    snapshot = source.publish(8).id
+    source.archive(20)
+    assert len(recover(source.store, Target(snapshot)).machine.tokens.get(token.id).grants) == grants
 
 
 def test_a_download_keeps_revoked_what_was_revoked_before_it(tmp_path):
