@@ -74,6 +74,7 @@ class Caller:
         "expires_s",
         "grants",
         "id",
+        "is_key_current",
         "is_sign_in",
         "name",
         "ranges",
@@ -107,6 +108,7 @@ class Caller:
 
         self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
         self.is_sign_in = False  # If True, requests that have already begun continue after the expiry.
+        self.is_key_current: Callable[[], bool] | None = None  # only for an identity provider's token
         self.bucket: TokenBucket | None = None  # the rate limit, if there is one
         if creator is not None:
             self.expires_s = min(self.expires_s, creator.expires_s)
@@ -129,12 +131,14 @@ class Caller:
             caller = caller._creator
         return min(filter(None, rates), default=0)
 
-    def until(self, expires_s: float) -> Caller:
-        """Returns this caller with an expiry of at most `expires_s`. Both share one rate limit."""
-        if expires_s >= self.expires_s:
+    def until(self, expires_s: float, is_key_current: Callable[[], bool] | None = None) -> Caller:
+        """Returns this caller with an expiry of at most `expires_s`, which also ends with the key that signed
+        its token. Both share one rate limit."""
+        if expires_s >= self.expires_s and is_key_current is None:
             return self
         caller = copy(self)
-        caller.expires_s = expires_s
+        caller.expires_s = min(expires_s, self.expires_s)
+        caller.is_key_current = is_key_current
         return caller
 
     def signed_in_until(self, expires_s: float) -> Caller:
@@ -146,7 +150,9 @@ class Caller:
 
     def in_place_of(self, earlier: Caller) -> Caller:
         """Returns this caller, expiring no later than the certificate or sign-in that `earlier` presented."""
-        return (self.signed_in_until if earlier.is_sign_in else self.until)(earlier.expires_s)
+        if earlier.is_sign_in:
+            return self.signed_in_until(earlier.expires_s)
+        return self.until(earlier.expires_s, earlier.is_key_current)
 
     def is_equivalent(self, other: Caller) -> bool:
         """Whether both have the same record, creator and permissions."""

@@ -154,9 +154,16 @@ class Guard:
             raise Overloaded("the token could not be checked in time; try again") from None
 
     def check_time(self, caller: Caller) -> None:
-        """Raises Unauthenticated if the token has expired."""
-        if caller.expires_s is not NEVER and self._clock() >= caller.expires_s:
+        """Raises Unauthenticated if the token has expired, or its issuer has withdrawn the signing key."""
+        if caller.expires_s is NEVER:
+            return
+        if self._clock() >= caller.expires_s:
             raise Unauthenticated(f"token {caller.who} has expired; request a new one", presented=True)
+        if caller.is_key_current is not None and not caller.is_key_current():
+            raise Unauthenticated(
+                f"the issuer has withdrawn the key that signed token {caller.who}; request a new one",
+                presented=True,
+            )
 
     def check_rate(self, caller: Caller) -> None:
         """Counts one operation against the token's rate limit. Raises RateLimited."""
@@ -277,13 +284,14 @@ class Guard:
         """Verifies a certificate attestation or a provider's token. Raises Unauthenticated with the specific
         reason, which is safe to reveal to the holder of such a token."""
         certificate = None if self._attestations is None else self._attestations.read(text)
+        is_key_current = None
         if certificate is not None:
             names = certificate.identities
             user_name, expires_s = certificate.common_name, certificate.expires_s
         elif self._issuers is not None:
             identity = await self._issuers.identify(text, self.hasher, address)
             names = [(identity.issuer, identity.subject)]
-            user_name, expires_s = "", identity.expires_s
+            user_name, expires_s, is_key_current = "", identity.expires_s, identity.is_key_current
         else:
             raise unknown_token()
         caller = self._cache.by_identity(names, user_name)
@@ -297,7 +305,7 @@ class Guard:
                 "with `raftkv token create`",
                 presented=True,
             )
-        self._cache.accept(digest, caller.until(expires_s))
+        self._cache.accept(digest, caller.until(expires_s, is_key_current))
 
 
 def bearer(authorization: str | None) -> str:

@@ -7,7 +7,7 @@ client. A token is accepted if all of this holds:
   can't be passed off as an HMAC secret.
 - It names this cluster's audience, so a token for another service can't be replayed here.
 - It is valid now, allowing `LEEWAY_S` of clock skew.
-- Its lifetime is at most `LIFETIME_S_MAX`, because it can't be revoked.
+- Its lifetime is at most `LIFETIME_S_MAX`, because only withdrawing its key can revoke it.
 
 The keys are fetched at startup, again after `KEYS_SECONDS_MAX`, and earlier if a token names an unknown
 key. Anyone can invent key ids, so the fetches that tokens cause are at least `PAUSE_S` apart. If a fetch
@@ -24,12 +24,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
 from urllib.request import HTTPRedirectHandler, HTTPSHandler, Request, build_opener
 
 import jwt
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from raftkv.access.hasher import Hasher
 from raftkv.errors import ConfigError, NotReady, Unauthenticated
@@ -67,11 +69,13 @@ DISCOVERY: Final = "/.well-known/openid-configuration"  # OpenID Connect Discove
 
 @dataclass(frozen=True, slots=True)
 class VerifiedIdentity:
-    """A verified identity: the `subject` that the `issuer` vouches for until `expires_s`."""
+    """A verified identity: the `subject` that the `issuer` vouches for until `expires_s`, and for as long
+    as `is_key_current` says that the node still has the key that signed the token."""
 
     issuer: str
     subject: str
     expires_s: float
+    is_key_current: Callable[[], bool]
 
 
 class Issuers:
@@ -151,7 +155,8 @@ class Issuers:
         ends = int(claims["exp"])
         if ends - begins > LIFETIME_S_MAX:
             raise jwt.InvalidTokenError(f"its lifetime exceeds {LIFETIME_S_MAX // 3600} hours")
-        return VerifiedIdentity(issuer, claims["sub"], ends + LEEWAY_S)
+        is_key_current = partial(self._keys[issuer].has, _fingerprint(key))
+        return VerifiedIdentity(issuer, claims["sub"], ends + LEEWAY_S, is_key_current)
 
 
 class IssuerKeys:
@@ -164,6 +169,7 @@ class IssuerKeys:
         self._read = read
         self._monotonic = monotonic
         self._cached: Sequence[jwt.PyJWK] = ()  # the keys from the last fetch that succeeded
+        self._fingerprints: frozenset[bytes] = frozenset()  # of those keys
         self._cached_at = float("-inf")
         self._tried_at = float("-inf")  # when a client's token last caused a fetch
         self._fetching: asyncio.Task[None] | None = None  # All callers share one fetch.
@@ -197,6 +203,9 @@ class IssuerKeys:
             raise jwt.InvalidKeyError(f"{self._issuer} has no key {key_id!r}")
         return keys
 
+    def has(self, fingerprint: bytes) -> bool:
+        return fingerprint in self._fingerprints
+
     def _fetch_if_allowed(self) -> None:
         now = self._monotonic()
         if self._fetching is None and now - self._tried_at > PAUSE_S:
@@ -214,6 +223,7 @@ class IssuerKeys:
     async def _fetch(self) -> None:
         try:
             self._cached = await asyncio.to_thread(self._load)
+            self._fingerprints = frozenset(map(_fingerprint, self._cached))
             self._cached_at = self._monotonic()
             self._is_unreachable = False
             self.error = ""
@@ -240,6 +250,12 @@ class IssuerKeys:
                 raise ValueError(f"{discovery} does not specify an https URL for the signing keys")
         listed = [variant for key in self._read(location)["keys"] for variant in _with_each_algorithm(key)]
         return [key for key in jwt.PyJWKSet(listed).keys if key.algorithm_name in ALGORITHMS]
+
+
+def _fingerprint(key: jwt.PyJWK) -> bytes:
+    """Identifies a key by its content, because key ids are optional, and an issuer may reuse one."""
+    public = key.key.public_key() if hasattr(key.key, "public_key") else key.key
+    return bytes(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
 
 
 def _with_each_algorithm(key: object) -> list[dict[str, Any]]:

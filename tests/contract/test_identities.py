@@ -104,6 +104,29 @@ async def test_an_identity_has_its_tokens_permissions_until_revocation(deploymen
     assert (await deployment.get(signed)).status == 401
 
 
+@pytest.mark.parametrize("is_id_reused", [False, True])
+async def test_only_the_tokens_of_a_withdrawn_key_stop_working(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, is_id_reused: bool
+) -> None:
+    issuer, guard = deployment.issuer, deployment.node.api.guard
+    await deployment.create()
+    tokens = issuer.sign(), issuer.sign("curve", "ES256")
+    assert [(await deployment.get(token)).status for token in tokens] == [200, 200]
+    withdrawn, kept = (guard.caller(f"Bearer {token}") for token in tokens)  # as held by open watches
+
+    monkeypatch.setattr(issuer, "keys", {"curve": issuer.keys["curve"]})
+    if is_id_reused:
+        issuer.add("first", rsa.generate_private_key(public_exponent=65537, key_size=2048))
+    deployment.now += KEYS_SECONDS_MAX + 1
+    assert (await deployment.get(issuer.sign("curve", "ES256", jti="new"))).status == 200
+    install_token(make_token(("read", b"")), deployment.node)  # begins a new epoch of the cache
+
+    assert [(await deployment.get(token)).status for token in tokens] == [401, 200]
+    assert guard.current_rights(kept).id == kept.id
+    with pytest.raises(Unauthenticated, match="withdrawn"):
+        guard.current_rights(withdrawn)
+
+
 def forged(issuer: Issuer) -> dict[str, str]:
     """Returns invalid tokens, keyed by their defect."""
     now, valid = int(time.time()), issuer.sign()

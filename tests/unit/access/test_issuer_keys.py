@@ -6,7 +6,8 @@ import asyncio
 import json
 from pathlib import Path
 
-import jwt
+import jwtfrom unittest.mock import ANY
+
 import pytest
 
 from raftkv.access import issuers
@@ -44,7 +45,7 @@ async def test_keys_are_fetched_ahead_of_need_and_a_failure_is_logged_once(
     file.unlink()
     token = issuer.sign()
     expires_s = jwt.decode(token, options={"verify_signature": False})["exp"] + LEEWAY_S
-    assert await trusted.identify(token, hasher, "") == VerifiedIdentity(issuer.url, SUBJECT, expires_s)
+    assert await trusted.identify(token, hasher, "") == VerifiedIdentity(issuer.url, SUBJECT, expires_s, ANY)
     hasher.close()
 
 
