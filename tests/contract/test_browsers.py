@@ -53,6 +53,16 @@ async def test_a_cross_origin_page_cannot_write(node: Node, sender: Mapping[str,
     assert not node.consensus.proposed
 
 
+@pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/missing", "/v1/kv?prefix=", "/metrics"])
+async def test_a_browser_is_told_not_to_embed_a_response_in_another_site(node: Node, target: str) -> None:
+    await node.http("PUT", "/v1/kv/a", b"leak(1)", {"Content-Type": "text/javascript"})
+    over_plain_http = {"Host": "10.0.0.1:8400", "Accept-Language": "en"}
+    over_https = {"Host": "10.0.0.1:8400", "Sec-Fetch-Site": "cross-site"}
+    for sender, policy in ((over_plain_http, "same-origin"), (over_https, "same-origin"), ({}, None)):
+        reply = await node.http("GET", target, headers=sender)
+        assert reply.headers.get("cross-origin-resource-policy") == policy
+
+
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.method != "GET"], ids=lambda r: r.name)
 async def test_every_write_route_checks_the_origin(node: Node, route: Route) -> None:
     target = route.template.replace("{", "").replace("}", "")

@@ -6,6 +6,7 @@ import time
 from email.utils import formatdate
 
 from raftkv.api.pipeline.request import Request
+from raftkv.api.wire.origins import RESOURCE_POLICY
 from raftkv.api.wire.responses import STATUS_LINES, Response, StaticFile
 from raftkv.service.kv_service import KVService
 
@@ -49,10 +50,11 @@ class ResponseHeads:
     def own(self, request: Request, response: Response) -> str:
         """Returns the per-request lines. If the response already has a revision header, this node's revision
         is left out: the response's comes from a list, or from a leader that is ahead of this node."""
+        policy = RESOURCE_POLICY if request.head.from_browser else ""
         if response.headers and any(name == REVISION for name, _ in response.headers):
-            return f"Request-Id: {request.request_id}\r\n"
+            return f"Request-Id: {request.request_id}\r\n{policy}"
         revision = self._consensus.machine.revision if request.revision is None else request.revision
-        return f"Raftkv-Revision: {revision}\r\nRequest-Id: {request.request_id}\r\n"
+        return f"Raftkv-Revision: {revision}\r\nRequest-Id: {request.request_id}\r\n{policy}"
 
     def http1(self, request: Request, response: Response, fields: str, ending: str, now: float) -> bytes:
         """Returns the status line and all headers for HTTP/1.1. `fields` has the response's own header lines,

@@ -1,12 +1,14 @@
 """Protects a node from web pages: cross-origin writes and DNS rebinding. No I/O.
 
 A browser sends the requests of any page to any address, even to a port that only its own machine can reach.
-Two rules keep such a page out:
+Three rules keep such a page out:
 
 - `foreign_origin`: a page from another origin may not change anything. The browser names the origin.
 - `wrong_host`: an attacker can point the name of their own site at this node (DNS rebinding). The browser
   then sees one origin, but the Host header still has the attacker's name. So a request that a browser could
   have sent must use a name that an attacker cannot own, or one given with `--allow-host`.
+- `RESOURCE_POLICY`: a page from another origin may not load a value as a script, a style or an image, which
+  needs no CORS. The browser enforces this.
 
 Pages of the origins given with `--allow-origin` may do everything that the node's own pages may (Fetch
 standard, "CORS protocol").
@@ -29,6 +31,7 @@ from raftkv.api.wire.problems import ForeignOrigin, WrongHost
 _PRIVATE = frozenset({"internal", "local", "localhost", "svc", "test"})
 _HOST = re.compile(r"(\[[^\]]*\]|[^:]*)(?::[0-9]*)?")
 
+RESOURCE_POLICY: Final = "Cross-Origin-Resource-Policy: same-origin\r\n"
 
 # The preflight response for an allowed origin. Browsers cache it for ten minutes.
 PREFLIGHT: Final = (
