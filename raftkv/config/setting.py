@@ -85,4 +85,6 @@ class Setting:
                 reason = f" ({error})" if str(error) else ""
         example = self.flag if self.switch else f"{self.flag} {self.example}"
         rejected = without_credentials(f"{raw!r}{reason}")
+        if self.kind.parse is Path and raw:  # It may be the file's content, such as a secret in bytes.
+            rejected = f"a value of type {type(raw).__name__}"
         raise ConfigError(f"{source} must be {self.kind.expected}, not {rejected}. Example: {example}")

@@ -12,7 +12,9 @@ is undocumented, so tests pin its results.
 from __future__ import annotations
 
 import json
+import os
 import re
+from contextlib import suppress
 from pathlib import Path
 
 _TOKEN_ID = re.compile(r"rkv_[0-9a-z]{8,32}_(?=[\w-]{32})")
@@ -33,15 +35,24 @@ class NotText(ValueError):
         super().__init__(f"line {line} is not valid {name}; save the file as UTF-8")
 
 
-def name_of(path: Path) -> str:
+def name_of(path: Path, *, secret_bytes_min: int | None = None) -> str:
     """Returns the name of an unreadable file for an error message, unless it is a credential that was given
-    in place of its file."""
-    name = str(path)
+    in place of its file. A caller may have made the path absolute, so the working directory doesn't count.
+
+    With `secret_bytes_min`, any text of that length can be the secret. It is then known to be a path only if
+    its first component exists, as /etc does for /etc/raftkv/secret.
+    """
+    given = path
+    with suppress(ValueError, OSError):
+        given = path.relative_to(Path.cwd())
+    name = str(given)
     if "\n" in name:
         return "<several lines of text>"
     if token := _TOKEN_ID.search(name):  # The ID says which token it is, and is no secret.
         return f"{token[0]}[redacted]"
-    return "[redacted]" if _CREDENTIAL.search(name) else name
+    is_long = secret_bytes_min is not None and len(os.fsencode(given)) >= secret_bytes_min
+    may_be_secret = is_long and not os.path.lexists(Path(*given.parts[: 2 if given.is_absolute() else 1]))
+    return "[redacted]" if may_be_secret or _CREDENTIAL.search(name) else str(path)
 
 
 def without_name(error: OSError) -> OSError:

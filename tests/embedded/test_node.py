@@ -9,6 +9,8 @@ import socket
 import subprocess
 import sys
 import threading
+import traceback
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -333,3 +335,30 @@ def test_with_a_fresh_node(raftkv_node, raftkv_settings):
         text=True,
     )
     assert "3 passed" in result.stdout, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("as_type", [str, Path, str.encode])
+@pytest.mark.parametrize(
+    ("setting", "secret"),
+    [
+        ("secret_file", "correct horse battery staple"),
+        ("secret_file", "c2VjcmV0/c2VjcmV0+c2VjcmV0="),
+        ("audit_key_file", "correct horse battery staple"),
+        ("backup_key_file", "ab" * 32),
+        ("bootstrap_token_file", "rkv_0123456789abcdef_" + "ab" * 32),
+    ],
+)
+def test_a_secret_in_place_of_its_file_is_not_printed(
+    tmp_path: Path, setting: str, secret: str, as_type: Callable[[str], object]
+) -> None:
+    with pytest.raises(ConfigError) as raised, Node(data_dir=tmp_path, **{setting: as_type(secret)}):
+        pass
+    assert secret[-16:] not in "".join(traceback.format_exception(raised.value))
+
+
+def test_a_missing_secret_file_is_named(tmp_path: Path) -> None:
+    with (
+        pytest.raises(ConfigError, match="mistyped"),
+        Node(data_dir=tmp_path, secret_file=tmp_path / "mistyped"),
+    ):
+        pass
