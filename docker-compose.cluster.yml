@@ -9,6 +9,7 @@
 #                           RAFTKV_SNAPSHOTS=rados://raftkv/cluster in the environment, or in .env.
 #                           To also offload large and cold values, set RAFTKV_VALUES_IN_STORE=true.
 #                           To restore from it if all nodes lose their volumes, set RAFTKV_AUTO_RESTORE=true.
+#                           To end the backups, set RAFTKV_SNAPSHOTS=none.
 #   --profile monitoring    Prometheus at http://127.0.0.1:9090, Grafana at http://127.0.0.1:3000
 #
 # To require tokens, set RAFTKV_AUTH=tokens and RAFTKV_BOOTSTRAP_TOKEN in .env.
@@ -101,9 +102,8 @@ services:
     ports: ["127.0.0.1:${RAFTKV_PORT_N3:-8420}:8400"]
     volumes: ["n3:/var/lib/raftkv", "secret:/run/raftkv", "ceph-client:/run/ceph-client:ro"]
 
-  # Creates the pool, user and keyring on first start. The nodes do not wait for Ceph, because an unavailable backup
-  # store does not block writes. They start uploading backups when it becomes available. Only empty nodes with
-  # RAFTKV_AUTO_RESTORE wait for it.
+  # Creates the pool, user and keyring on first start. Empty nodes wait for Ceph, to check that it has no backup. Nodes
+  # with data do not, because an unavailable backup store does not block writes.
   ceph:
     profiles: [ceph]
     image: ${RAFTKV_CEPH_IMAGE:-raftkv-ceph:dev}

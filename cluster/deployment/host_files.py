@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 import tomlkit
 
 from cluster.deployment.plan import DeploymentPlan
+from raftkv.config import unless_none
 from raftkv.model import Member
 
 TOKEN_HASH_FILE = "bootstrap-token-hash"
@@ -79,7 +80,7 @@ def with_settings(text: str, settings: Mapping[str, object]) -> str:
 def with_mirror_promoted(text: str) -> str:
     """Makes the mirror, if there is one, the primary backup store."""
     document = tomlkit.parse(text)
-    if mirror := document.pop("mirror", None):
+    if mirror := unless_none(document.pop("mirror", None)):
         document["snapshots"] = str(mirror)
     return document.as_string()
 

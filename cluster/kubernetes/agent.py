@@ -31,6 +31,7 @@ from raftkv.backup.reading.moments import text_of
 from raftkv.backup.reading.timeline import Timeline, has_client_writes
 from raftkv.client import ClientError, SyncClient, tls_context
 from raftkv.client.environment import token_of
+from raftkv.config import unless_none
 from raftkv.config.secrets import read_backup_keys
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError, JournalLocked, RaftkvError, ReleaseTooOld, SnapshotTooNew
@@ -72,8 +73,8 @@ class Agent:
         self._members: dict[str, Member] = {
             each.name: each for each in SETTING_BY_NAME["member"].parse(call.members)
         }
-        self._store = os.environ.get("RAFTKV_SNAPSHOTS", "")
-        self._mirror = call.mirror or os.environ.get("RAFTKV_MIRROR", "")
+        self._store = unless_none(os.environ.get("RAFTKV_SNAPSHOTS"))
+        self._mirror = unless_none(call.mirror or os.environ.get("RAFTKV_MIRROR"))
         self._urls = _urls_by_name(self._store, self._mirror)
         self._keys, _ = read_backup_keys(_file("BACKUP_KEY"), os.environ)
 
@@ -212,7 +213,7 @@ class Agent:
         directory = self._files.begin()
         options = [
             f"--data-dir={directory}",
-            f"--snapshots={self._store}",
+            f"--snapshots={os.environ.get('RAFTKV_SNAPSHOTS', '')}",
             self._member(plan.seed),
             *_consent(plan),
         ]

@@ -19,7 +19,6 @@ from urllib.parse import urlsplit
 
 import click
 
-from cluster.commands.wording import warn
 from cluster.local.data_directory import (
     command_for,
     data_dir_on_port,
@@ -28,6 +27,7 @@ from cluster.local.data_directory import (
     own_store,
 )
 from cluster.private_files import replace_private
+from raftkv.config.secrets import NO_KEY_FILE
 
 _TRIAL_STORE = "rados://raftkv/dev"  # `scripts/up --ceph` runs this store.
 _PATH_VARIABLES = {
@@ -42,20 +42,24 @@ _OTHER_VARIABLES = {
 
 class BackupSettings(NamedTuple):
     url: str
-    key_file: str | None  # an absolute path
-    has_key: bool  # The store is encrypted, with the key in `key_file` or in RAFTKV_BACKUP_KEY.
+    key_file: str | None  # an absolute path, or "none"
     variables: Mapping[str, str]
 
     @classmethod
     def of(cls, url: str, key_file: Path | None) -> BackupSettings:
         """Takes the remaining settings from the environment."""
-        has_key = bool(key_file or os.environ.get("RAFTKV_BACKUP_KEY"))
-        return cls(url, str(key_file.absolute()) if key_file else None, has_key, _variables_for(url))
+        return cls(url, key_file and key_file_argument(key_file), _variables_for(url))
+
+
+def key_file_argument(path: Path) -> str:
+    """Returns the `--backup-key-file` for a process that may run in another directory."""
+    return str(path if path == NO_KEY_FILE else path.absolute())
 
 
 class _Saved(NamedTuple):
     current: BackupSettings | None
     by_url: Mapping[str, BackupSettings]
+    have_ended: bool = False
 
 
 def choose_backups(
@@ -89,18 +93,13 @@ def choose_backups(
     chosen = BackupSettings.of(url, key_file)
     known = saved.by_url.get(url, chosen)
     chosen = chosen._replace(variables={**known.variables, **chosen.variables})
-    return chosen if chosen.has_key else chosen._replace(key_file=known.key_file, has_key=known.has_key)
+    has_key = key_file or os.environ.get("RAFTKV_BACKUP_KEY")
+    return chosen if has_key else chosen._replace(key_file=known.key_file)
 
 
-def warn_of_missing_key(data_dir: Path, chosen: BackupSettings) -> None:
-    saved = _load(data_dir, ignores_damage=True).current
-    had_key = chosen.has_key or (saved and saved.has_key)
-    if had_key and not (chosen.key_file or os.environ.get("RAFTKV_BACKUP_KEY")):
-        result = "fail" if chosen.has_key else "not be encrypted"
-        warn(
-            "the last run had a backup key, but this one has none, so backups to "
-            f"{chosen.url} will {result}. Pass --backup-key-file, or set RAFTKV_BACKUP_KEY."
-        )
+def have_backups_ended(data_dir: Path) -> bool:
+    """Whether an earlier run has ended the cluster's backups with `--no-snapshots`."""
+    return _load(data_dir, ignores_damage=True).have_ended
 
 
 def save_backups(data_dir: Path, settings: BackupSettings | None) -> None:
@@ -140,12 +139,11 @@ def _load(data_dir: Path, *, ignores_damage: bool, outlives_members: bool = Fals
         for each in known.get("stores", [known]):  # A file of 0.7.0 is one store's entry.
             url, key_file = moved.get(each["url"], str(each["url"])), each["key_file"]
             variables = dict(each.get("variables", {}))
-            by_url[url] = BackupSettings(
-                url, key_file and str(key_file), bool(each.get("has_key")), variables
-            )
+            by_url[url] = BackupSettings(url, key_file and str(key_file), variables)
         is_original = known["data_dir"] == str(data_dir.resolve())
         current = moved.get(known["url"], known["url"] if is_original else "")
-        return _Saved(by_url.get(current), by_url) if outlives_members or has_members(data_dir) else nothing
+        saved = _Saved(by_url.get(current), by_url, have_ended=known["url"] is None)
+        return saved if outlives_members or has_members(data_dir) else nothing
     except FileNotFoundError:
         return nothing
     except (ValueError, KeyError, TypeError) as error:

@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 import click
 
-from cluster.commands.wording import warn
 from cluster.local.layout import Layout
 from cluster.local.ports import port_is_free, port_owner, ports_of
 from cluster.local.processes import nodes_in
@@ -28,7 +27,6 @@ from cluster.private_files import make_directory, replace_private
 
 NODES_MAX = 9
 DEFAULT_DATA_DIR = Path("raftkv-data")
-_FLAGS_FILE = "up.flags"
 
 
 def command_for(subcommand: str, data_dir: Path) -> str:
@@ -158,24 +156,6 @@ def resolve_settings(
 
 def _save(path: Path, document: dict[str, object]) -> None:
     replace_private(path, f"{json.dumps(document)}\n".encode())
-
-
-def save_flags(data_dir: Path, flags: set[str]) -> None:
-    """Records which `raftkv serve` flags followed `--`. It omits their values, which may be secret."""
-    if flags:
-        replace_private(data_dir / _FLAGS_FILE, os.fsencode("\n".join(sorted(flags))))
-    else:
-        (data_dir / _FLAGS_FILE).unlink(missing_ok=True)
-
-
-def warn_of_dropped_flags(data_dir: Path, flags: set[str]) -> None:
-    """The flags are not applied again, because omitting one is the way to return to its default."""
-    with contextlib.suppress(FileNotFoundError):
-        if dropped := set(os.fsdecode((data_dir / _FLAGS_FILE).read_bytes()).split()) - flags:
-            warn(
-                f"the last run passed {', '.join(sorted(dropped))} to the nodes, but this "
-                "one does not. To keep a setting, repeat it after `--`."
-            )
 
 
 def has_members(data_dir: Path) -> bool:

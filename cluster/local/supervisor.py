@@ -118,6 +118,10 @@ class NodeSupervisor:
             elif dead := [name for name in self._nodes if not self._cluster.alive(name)]:
                 ending = cause_of(self._cluster.exit_code(dead[0]) or 0)
                 cause = f"{dead[0]} failed ({ending}). {end_of_log(self._cluster, dead[0])}"
+                if notices.find("code=config"):
+                    cause += "\nOptions that `raftkv up` doesn't have itself go after `--`."
+            elif obstacle := notices.find("bootstrap_blocked"):
+                cause = f"It was {obstacle}."
             elif self._announcer.is_token_rejected:
                 cause = self._why_token_is_rejected()
             elif time.monotonic() > deadline and _is_restoring(notices):
@@ -318,8 +322,6 @@ class Announcer:
         # The examples need the leader's pid, but the nodes may have elected it after the last poll.
         if ready == len(self._cluster.names) and self._leader is not None:
             self.is_ready = True
-            if not self.has_been_ready:
-                self._notices.show("backups_stopped")
             report(f"ready: {ready} of {ready} nodes")
             if not self.has_been_ready:
                 self.print_usage()

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from raftkv.config import NONE
 from raftkv.model import Member
 from raftkv.net import addresses
 from raftkv.system.durations import Unit, format_duration, parse_duration
@@ -189,6 +190,8 @@ def _parse_issuer(text: str) -> tuple[str, str]:
 
 
 def _parse_store(text: str) -> str:
+    if text == NONE:
+        return text
     parts = urlsplit(text)
     if parts.scheme == "file":
         _require(not parts.netloc and parts.path.startswith("/"), "the path must be absolute")
@@ -281,7 +284,7 @@ ISSUERS: Final = repeated(
 )
 STORE: Final = Kind(
     "URL",
-    expected="file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE",
+    expected="file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX, rados://POOL/NAMESPACE or none",
     example="rados://raftkv/prod",
     parse=_parse_store,
 )

@@ -23,6 +23,8 @@ its result to the loop as a callback. No code here needs a lock.
     status.py              the member's status; `measures.py` has its metrics
     restore.py             creates the data directories of a new cluster from a backup
     auto_restore.py        lets members that are all empty do that themselves
+    empty_store.py         otherwise keeps them from starting an empty cluster beside a backup
+    protections.py         stops a node whose settings omit the cluster's backups or encryption
     salvage.py             recovers the state from a surviving disk after a majority was lost
     in_place.py            sets the old data aside, so that a recovery can reuse its directory
 

@@ -17,11 +17,12 @@ from __future__ import annotations
 import logging
 import shutil
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raftkv.errors import READMIT, Fatal
+from raftkv.errors import READMIT, ConfigError, Fatal
 from raftkv.model import Membership
 from raftkv.node import in_place, startup
 from raftkv.node.copies import Original, load_original
@@ -35,6 +36,7 @@ from raftkv.node.peers.identity import (
     reconcile,
     record_founding,
 )
+from raftkv.node.protections import ProtectionSettings
 from raftkv.node.restore import copy_snapshot
 from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
 from raftkv.node.succession import Verdict, load_verdict
@@ -42,6 +44,7 @@ from raftkv.raft.engine_setup import InitialState
 from raftkv.storage.encryption import DiskKeys
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.kernel_sync import KernelSync
+from raftkv.storage.journal.recovery import is_encrypted
 from raftkv.storage.journal.reserve import DiskWithReserve, Reserve
 from raftkv.storage.journal.writer import data_removed
 from raftkv.storage.snapshot.codec import Manifest
@@ -71,6 +74,7 @@ class DataDirectory:
     verdict: Verdict | None  # whether a restored cluster has replaced this one (`succession.py`)
     original: Original | None  # the cluster that this one is a copy of (`copies.py`)
     keys: DiskKeys
+    protections: ProtectionSettings | None  # None skips their check.
 
     @classmethod
     def open(
@@ -80,6 +84,8 @@ class DataDirectory:
         keys: DiskKeys,
         kernel_sync: KernelSync | None,
         log_bytes_kept: int = sys.maxsize,
+        *,
+        protections: ProtectionSettings | None = None,
     ) -> DataDirectory:
         """Opens the directory, and re-encrypts it as `keys` require. Blocks.
 
@@ -101,10 +107,15 @@ class DataDirectory:
             found = {} if membership is None else load_watermarks(path, membership.cluster)
             return enforced_watermarks(found, stored.identity.instance, membership)
 
-        def check(membership: Membership | None, last_index: int) -> None:
+        def check(memberships: Sequence[Membership], last_index: int) -> None:
+            membership = memberships[0] if memberships else None
             in_place.check_not_running(path)
             check_same_node(path, stored, membership)
             check_watermark(watermarks_for(membership), name, stored.identity.instance, last_index)
+            if memberships:
+                # The log of a node that has just joined is older than the membership that added it.
+                latest = max(filter(None, (*memberships, stored.joined)), key=lambda each: each.version)
+                _check_protections(protections, latest, is_encrypted(disk.names(), disk.read))
 
         # If `cluster recover` was interrupted here, this brings back the data that it had set aside.
         in_place.check_not_running(path)  # Opening the journal already writes to it.
@@ -133,7 +144,7 @@ class DataDirectory:
             stored = reconcile(path, stored, opened.membership)
             watermarks = watermarks_for(opened.membership)
             on_failure.pop_all()
-        return cls(path, stored, opened, disk, reserve, watermarks, verdict, original, keys)
+        return cls(path, stored, opened, disk, reserve, watermarks, verdict, original, keys, protections)
 
     def close(self) -> None:
         self.opened.wal.close()
@@ -160,12 +171,20 @@ class DataDirectory:
     def join_cluster(self, action: Persist) -> None:
         """Durably records that this disk belongs to the cluster. `action` has the cluster's initial
         membership and, if this node was added later, the one that added it (`joined`). Blocks.
+
+        Raises ConfigError if the node's settings omit a protection of the cluster that it joins.
         """
         if action.joined is not None:
+            _check_protections(self.protections, action.joined, action.joined.protections.encrypts_disks)
             self.stored = begin_join(self.path, self.stored, action.joined)
         startup.bootstrap(self.opened.wal, action.membership)
         self.opened = _install_restore(self.path, self.stored, self.opened, action.membership, self.keys)
         self.stored = record_founding(self.path, self.stored, action.membership, action.joined)
+
+
+def _check_protections(settings: ProtectionSettings | None, membership: Membership, encrypted: bool) -> None:
+    if settings is not None and (omissions := settings.omissions(membership, is_disk_encrypted=encrypted)):
+        raise ConfigError(omissions)
 
 
 def _install_restore(

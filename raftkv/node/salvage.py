@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.backup.reading.replay import apply_entry
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
@@ -27,6 +29,7 @@ from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.opening import read_all
 from raftkv.storage.journal.record import INDEX, LogEntry
+from raftkv.storage.journal.recovery import is_encrypted
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.directory import DirectoryStore
 from raftkv.storage.snapshot.loader import load_machine
@@ -66,13 +69,26 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
     try:
         disk.lock()
         journal = read_all(disk, keys)
-        return _final_state(directory, keys, journal.entries, journal.term, journal.commit_index)
+        return _final_state(
+            directory,
+            keys,
+            journal.entries,
+            journal.term,
+            journal.commit_index,
+            encrypted=is_encrypted(disk.names(), disk.read),
+        )
     finally:
         disk.close()
 
 
 def _final_state(
-    directory: Path, keys: DiskKeys, entries: list[LogEntry], journal_term: int, committed: int
+    directory: Path,
+    keys: DiskKeys,
+    entries: list[LogEntry],
+    journal_term: int,
+    committed: int,
+    *,
+    encrypted: bool,
 ) -> Salvaged:
     """Applies the whole log to the newest snapshot."""
     manifest, machine = _newest_snapshot(directory, keys)
@@ -88,6 +104,9 @@ def _final_state(
         if payload[:1] == MEMBERSHIP:
             membership = decode_membership(payload)
         term = entry_term
+    protections = replace(
+        membership.protections, has_backups=membership.has_backups, encrypts_disks=encrypted
+    )
     recovered = Recovered(
         machine=machine,
         term=max(term, journal_term),
@@ -99,6 +118,7 @@ def _final_state(
         target=Target(),
         source_level=membership.level,
         source_members=membership.members,
+        source_protections=protections,
     )
     return Salvaged(
         directory,

@@ -46,8 +46,9 @@ from raftkv.storage.snapshot.store import write_snapshot
 
 log = logging.getLogger("raftkv.snapshot")
 
-# Receives the disk's committed membership, if it has one, and its last log index. Raises to refuse the start.
-Check = Callable[[Membership | None, int], None]
+# Receives the disk's memberships and its last log index, and raises to refuse the start. The first membership
+# is the oldest, and is committed.
+Check = Callable[[Sequence[Membership], int], None]
 
 
 def open_wal(disk: Volume, keys: DiskKeys, overflow: Overflow | None) -> Wal:
@@ -281,7 +282,7 @@ class _Checkpoint:
         for membership in memberships:
             protocol.check_level(membership, directory)
         last_index = entries[-1][INDEX] if entries else machine.applied_index
-        self._check(memberships[0] if memberships else None, last_index)
+        self._check(memberships, last_index)
         self.store.remove_unfinished()
 
     @property

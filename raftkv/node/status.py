@@ -39,6 +39,7 @@ def node_status(
     why_not_ready: str,
     client_url_error: str,
     draining: bool,
+    encrypted: bool,
     measure_disk: bool,
 ) -> NodeStatus:
     """Returns what any node can report. The two strings are empty if nothing is wrong."""
@@ -71,6 +72,7 @@ def node_status(
         draining=draining,
         cluster_secrets=links.transport.secrets_accepted,
         disk_key=settings.disk_keys.newest_id,
+        encrypted=encrypted,
         predecessors=leadership.predecessors,
         running_predecessor=links.succession.running_predecessor,
         auto_restore=AutoRestoreStatus(

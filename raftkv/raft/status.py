@@ -232,6 +232,8 @@ class NodeStatus:
     """Number of cluster secrets accepted. Greater than 1 during a rotation."""
     disk_key: str | None = None
     """ID of the key that encrypts the data directory, or None if encryption is disabled."""
+    encrypted: bool = False
+    """Whether the node encrypts its data directory or its backups."""
     members: tuple[MemberRecord, ...] = ()
     """The list contains one entry per member."""
     predecessors: tuple[str, ...] = ()

@@ -33,6 +33,7 @@ from raftkv.model import Membership
 from raftkv.node.auto_restore import Blocked, Inspected, Outcome, Progress, Request, Staged
 from raftkv.node.drill import exit_when_stdin_closes
 from raftkv.node.peers.forming import NO_BACKUP, HasBackup
+from raftkv.node.protections import ProtectionSettings
 from raftkv.restore.automatic import Decision, Restore, Wait, decide, manual_restore
 from raftkv.restore.inspection import inspect_store
 from raftkv.restore.restore import NewCluster, open_store, restore_from
@@ -81,7 +82,10 @@ def _decide(request: Request) -> Decision:
     inspection = inspect_store(
         settings.url, open_with_keys, mirror_url=settings.mirror_url, instance=request.identity.instance
     )
-    return decide(inspection, request.members)
+    protections = ProtectionSettings(
+        has_store=True, has_mirror=bool(settings.mirror_url), keys=request.keys, declined=settings.declined
+    )
+    return decide(inspection, request.members, protections)
 
 
 def _new_membership(wanted: Membership, source: Timeline) -> Membership:

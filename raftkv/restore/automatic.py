@@ -18,9 +18,10 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, assert_never
 
-from raftkv.model import Member
+from raftkv.model import Member, Membership
+from raftkv.node.protections import ProtectionSettings
 
-LOST_MIRROR: Final = "If the mirror is permanently lost, start the nodes without --mirror"
+LOST_MIRROR: Final = "If the mirror is permanently lost, start the nodes with --mirror none"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +51,7 @@ class Current:
     members: tuple[Member, ...] = ()  # its latest members; empty if its backup is unreadable
     is_mirror_missing: bool = False  # It had a mirror, and this node's `--mirror` is empty.
     possible_losses: tuple[str, ...] = ()  # what a strict restore would reject, or warn of
+    membership: Membership | None = None  # its latest one, which has its protections
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +84,10 @@ class Wait:
 Decision = Bootstrap | Restore | Wait
 
 
-def decide(inspection: Inspection, members: Sequence[Member]) -> Decision:
-    """`members` are the configured ones."""
+def decide(
+    inspection: Inspection, members: Sequence[Member], protections: ProtectionSettings | None = None
+) -> Decision:
+    """`members` and `protections` are this node's settings."""
     options = inspection.options
     match inspection.found:
         case Empty():
@@ -98,7 +102,11 @@ def decide(inspection: Inspection, members: Sequence[Member]) -> Decision:
                 f"possible an hour after a cluster has stopped. {manual_restore(f'{options} --cluster ID')}"
             )
         case Current() as current:
-            return _decide_on(current, options, members)
+            decision = _decide_on(current, options, members)
+            if isinstance(decision, Restore) and protections and (old := current.membership):
+                omissions = protections.omissions(old, is_disk_encrypted=old.protections.encrypts_disks)
+                return Wait(omissions) if omissions else decision
+            return decision
         case other:
             assert_never(other)
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv.backup.buckets.bucket import RECORD, layers_of
-from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.buckets.bucket import RECORD
 from raftkv.backup.layout.markers import load_move
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import BackupHistory, Target
@@ -38,13 +37,13 @@ def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", inst
                             "backup store is mounted"
                         )
                     elif not clusters:
-                        _check_mounted(mirror)
+                        mirror.check_mounted()
             except RaftkvError as error:
                 reasons.append(f"the mirror may have later writes, but can't be read: {error}. {LOST_MIRROR}")
         if reasons:
             return Inspection(store.options, Incomplete(tuple(reasons)))
         if not clusters:
-            _check_mounted(store)
+            store.check_mounted()
             return Inspection(store.options, Empty())
         candidates = survey.candidates(clusters)
         current = [cluster for cluster, rivals in candidates.items() if not rivals]
@@ -78,13 +77,6 @@ def _unfinished_copies(store: BackupStore, survey: Survey[Timeline], *, has_back
                 f"Otherwise, delete the copy with `raftkv backup remove-cluster {cluster} {store.options} "
                 "--delete-values`"
             )
-
-
-def _check_mounted(store: BackupStore) -> None:
-    """A missing pool or bucket fails every read, whereas an unmounted directory reads as empty."""
-    *_, bucket = layers_of(store.bucket)
-    if isinstance(bucket, DirectoryBucket) and store.id() is None:
-        bucket.check_mounted()
 
 
 def _clusters_with_backups(store: BackupStore, survey: Survey[Timeline], instance: str) -> list[str]:
@@ -125,6 +117,7 @@ def _examine(
     return Current(
         cluster,
         members=membership.members,
+        membership=membership,
         is_mirror_missing=bool(mirror_url and is_mirror_empty and membership.copies),
         possible_losses=tuple(dict.fromkeys(losses)),
     )

@@ -38,13 +38,15 @@ from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
-from raftkv.model import AutomaticRestore, Member, Membership
+from raftkv.model import AutomaticRestore, Member, Membership, Protections
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.peers.identity import generate_id, unfinished_claimant
 from raftkv.node.restore import (
+    KEEPS_ENCRYPTION,
     Restored,
     Revisions,
     choose_revisions,
+    keys_for,
     membership_of,
     require_empty,
     restore,
@@ -86,6 +88,8 @@ class NewCluster:
     shared_id: str | None = None  # `--new-cluster-id`; without it, the id is random
     automatic: Membership | None = None  # With `--auto-restore`, this names the members' existing disks.
     keys: DiskKeys = NOT_ENCRYPTED  # These apply to both backup stores, and to the data directories.
+    may_decrypt: bool = False  # The directories are in plaintext, even if the old cluster's were encrypted.
+    has_backups: bool = False  # The operator has named its backup store, so its nodes must not omit one.
     revisions: Revisions = "auto"
     # A drill records any damage in the source store, which a real restore only reads.
     is_drill: bool = False
@@ -257,6 +261,12 @@ class _Restore:
         """Writes the data directories. Once all are complete, but before a node can start from one, it calls
         `claim(name, claimant)` for each, which records in the store who has restored that member."""
         new, started_at = self.new, time.monotonic()
+        # The nodes of an automatic restore have their own settings.
+        keys = keys_for(recovered, new.keys, may_decrypt=new.may_decrypt or new.automatic is not None)
+        if keys != new.keys:
+            self.report(KEEPS_ENCRYPTION)
+        has_backups = new.has_backups and not new.is_copy
+        is_source_encrypted = bool(keys.keys) and snapshot_path(self.url) is None
         restored = restore(
             recovered,
             new.directories,
@@ -264,7 +274,8 @@ class _Restore:
             cluster=cluster,
             automatic=new.automatic and replace(new.automatic, restored=record),
             copy_of=Original(recovered.cluster, recovered.source_members) if new.is_copy else None,
-            disk_keys=new.keys,
+            disk_keys=keys,
+            protections=Protections(has_backups or None, encrypts_backups=is_source_encrypted),
             claim=claim,
             progress=self.progress,
         )

@@ -148,7 +148,7 @@ def run_in(directory, *arguments):
     return result.stdout + result.stderr
 
 
-def test_up_restores_only_on_request_and_doctor_names_the_ignored_backup(tmp_path):
+def test_up_restores_only_on_request(tmp_path):
     port = find_base_port(1)
     endpoint, up = f"--endpoints=http://127.0.0.1:{port}", ("up", "-d", "--nodes=1", f"--base-port={port}")
     raftkv = partial(run_in, tmp_path)
@@ -162,8 +162,7 @@ def test_up_restores_only_on_request_and_doctor_names_the_ignored_backup(tmp_pat
         assert "set --snapshots" in raftkv(*up, "--auto-restore")
         raftkv(*up, "--snapshots=store")
         raftkv("kv", "put", "hello", "world", endpoint)
-        restart_empty("--snapshots=store")
-        assert "warn  other backups" in raftkv("doctor", endpoint)
+        assert "with --auto-restore" in restart_empty("--snapshots=store")
         assert "at revision 2 " in restart_empty("--auto-restore")
         assert raftkv("kv", "get", "hello", endpoint) == "world"
 

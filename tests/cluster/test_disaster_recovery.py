@@ -6,7 +6,6 @@
 import json
 import os
 import shutil
-import subprocess
 from contextlib import closing, contextmanager
 from functools import partial
 from http.client import HTTPConnection
@@ -23,7 +22,6 @@ from raftkv.node.in_place import set_aside
 from raftkv.node.salvage import read_salvaged
 from tests.cluster.detached import (
     DATA,
-    UP,
     detach,
     down,
     port,  # noqa: F401 (`port` is a fixture)
@@ -67,22 +65,18 @@ def test_up_keeps_backing_up_and_says_when_it_does_not(port):  # noqa: F811
         client.put("unsaved", "1")
     assert "the backup is missing the last" in down()
     assert run("backup", "export", "saved", "--from=unmounted", "--backup-key-file=keys").exit_code == 0
-    started = subprocess.run([*UP, "--detach", "--no-snapshots"], capture_output=True, text=True, check=True)
-    assert "started without --snapshots" in started.stderr
+    detach("--no-snapshots")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("flags", "result"), [((), "fail"), (("--snapshots=new",), "not be encrypted")])
-def test_up_warns_if_it_has_lost_its_backup_key(port, flags, result):  # noqa: F811
-    def warnings_of(*flags, **environment):
-        command, environment = [*UP, "--detach", *flags], os.environ | environment
-        started = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-        down()
-        return started.stderr
-
+@pytest.mark.parametrize("flags", [(), ("--snapshots=new",)])
+def test_up_stops_if_it_has_lost_its_backup_key(port, flags, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("RAFTKV_BACKUP_KEY", "ab" * 32)
     for _ in range(2):
-        assert "backup key" not in warnings_of("--snapshots=kept", RAFTKV_BACKUP_KEY="ab" * 32)
-    assert f"will {result}. Pass --backup-key-file" in warnings_of(*flags)
+        detach("--snapshots=kept")
+        down()
+    monkeypatch.delenv("RAFTKV_BACKUP_KEY")
+    assert "--backup-key-file FILE or RAFTKV_BACKUP_KEY" in detach(*flags, code=1)
 
 
 @pytest.mark.slow
@@ -266,7 +260,7 @@ def test_a_recovery_in_place_is_refused_while_the_cluster_has_a_leader(site, tmp
     assert read_salvaged(disk).recovered.cluster == site.status("n1")["cluster_id"]
 
 
-def test_a_cluster_that_starts_empty_on_old_backups_warns_and_fails_the_drill(tmp_path):
+def test_an_empty_cluster_that_is_given_a_used_store_fails_the_drill(tmp_path):
     settings = {"nodes": 1, "base_port": find_base_port(1), "extra_args": ("--snapshots", tmp_path.as_uri())}
     with LocalCluster(tmp_path / "lost", **settings) as lost, SyncClient(lost.api_urls()) as client:
         lost.start_all()
@@ -274,11 +268,12 @@ def test_a_cluster_that_starts_empty_on_old_backups_warns_and_fails_the_drill(tm
         client.put("order", "paid")
         client.create_snapshot()
         lost_id = client.status()["cluster_id"]
-        assert "store_has_other_cluster" not in lost.log_path("n1").read_text()
+    with LocalCluster(tmp_path / "empty", nodes=1, base_port=settings["base_port"]) as empty:
+        empty.start_all()
+        empty.wait_ready()
     with LocalCluster(tmp_path / "empty", **settings) as empty:
         empty.start_all()
         empty.wait_ready()
-        wait_until(lambda: lost_id in empty.log_path("n1").read_text())
         wait_until(lambda: empty.status("n1")["log_archive"]["index"] > 2)
         result = run("backup", "drill", "--endpoints", empty.api_url("n1"))
         assert (result.exit_code, f"--cluster {lost_id}" in result.stderr) == (2, True)

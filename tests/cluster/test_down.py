@@ -210,13 +210,6 @@ def test_a_wrong_backup_key_is_reported_and_not_saved(port: int) -> None:
         assert (result.returncode, "backups will fail" in result.stderr) == (0, "wrong" in options)
 
 
-def test_a_restart_names_the_node_flags_that_it_omits(port: int) -> None:
-    detach("--", "--quota-bytes", "1GiB", "--zone", "a")
-    down()
-    again = subprocess.run([*UP, "-d", "--", "--zone=b"], capture_output=True, text=True, timeout=HANG_S)
-    assert (again.returncode, "the last run passed --quota-bytes to" in again.stderr) == (0, True)
-
-
 def test_a_check_starts_nothing_and_notices_a_running_cluster(port: int) -> None:
     check = ["up", "--check-only", "--snapshots", "backup"]
     assert CliRunner().invoke(cli, check).exit_code == 0

@@ -245,7 +245,7 @@ def test_a_full_store_frees_deleted_values(tmp_path: Path, request, monkeypatch,
 @soak
 def test_a_node_without_the_mirror_says_so_until_it_has_it_or_no_member_has(tmp_path: Path) -> None:
     with running(tmp_path, nodes=2) as site:
-        with_mirror, without = site.flags["n1"], ("--snapshots", site.url("store"))
+        with_mirror, without = site.flags["n1"], ("--snapshots", site.url("store"), "--mirror", "none")
         site.restart(without, "n2")
         site.alarm(
             "mirror_failing",
@@ -255,7 +255,7 @@ def test_a_node_without_the_mirror_says_so_until_it_has_it_or_no_member_has(tmp_
         site.is_well()
 
         site.restart(without, "n1")
-        site.alarm("mirror_failing", "To remove the mirror, restart every member without it")
+        site.alarm("mirror_failing", "To remove the mirror, restart every member with --mirror none")
         site.restart(without, "n2")
         site.lose("mirror")
         site.put("later")

@@ -27,6 +27,7 @@ from cluster.commands.backups.store_options import (
     disk_keys,
     encrypt_option,
     exit_on_raftkv_error,
+    may_decrypt,
     short_revisions_option,
     skip_lost_option,
     store_option,
@@ -43,6 +44,7 @@ from cluster.local.data_directory import (
     resolve_settings,
 )
 from raftkv.backup.reading.recovery import Target
+from raftkv.config import NONE, unless_none
 from raftkv.config.load import Config, load
 from raftkv.kv.machine import Machine
 from raftkv.model import Member
@@ -82,7 +84,7 @@ def loss_options(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def run(*args: Any, strict: bool, accept_loss: int | None, **options: Any) -> None:
         # In a node's environment, these name the cluster's stores, even if --from names a download.
-        stores = tuple(os.environ.get(name, "") for name in ("RAFTKV_SNAPSHOTS", "RAFTKV_MIRROR"))
+        stores = tuple(unless_none(os.environ.get(name)) for name in ("RAFTKV_SNAPSHOTS", "RAFTKV_MIRROR"))
         loss = LossPolicy(strict or accept_loss is not None, accept_loss, stores, warn)
         command(*args, loss=loss, **options)
 
@@ -104,9 +106,9 @@ def config_option(
             config = load({}, os.environ, config_file=path)
         os.environ.update(store_environment(config))
         defaults = {
-            "snapshots": config.snapshots,
+            "snapshots": NONE if "snapshots" in config.declined else config.snapshots,
             "backup_key_file": config.backup_key_file,
-            "encrypt_data_dir": config.encrypt_data_dir,
+            "encrypt_data_dir": config.encrypt_data_dir if "encrypt_data_dir" in config.explicit else None,
             "data_dir": config.data_dir,
             **own_defaults(config),
         }
@@ -162,9 +164,14 @@ class _Options:
         return "long" if self.long_revisions else "auto"
 
     @property
+    def has_backups(self) -> bool:
+        return bool(unless_none(self.snapshots))
+
+    @property
     def values(self) -> Destination:
         default = self.url if self.members else own_store(self.data_dir).as_uri()
-        return Destination(new_store_url(self.snapshots) if self.snapshots else default, self.skip_lost)
+        url = unless_none(self.snapshots)
+        return Destination(new_store_url(url) if url else default, self.skip_lost)
 
 
 @click.command(
@@ -258,7 +265,7 @@ def restore(members: tuple[Member, ...], only: str | None, **others: Any) -> Non
 def _restore_members(options: _Options) -> None:
     directories = _directories(options.data_dir, options.members, options.only)
     machine = _restore_into(options, directories, options.members)
-    print_serve_commands(directories, machine, options.values)
+    print_serve_commands(directories, machine, options.values, has_backups=options.has_backups)
     instruct("Start the members with the same --member list and a secret file as before.")
 
 
@@ -267,10 +274,10 @@ def _restore_local_cluster(options: _Options) -> None:
     with locked(data_dir):
         layout = resolve_settings(data_dir, nodes=options.nodes, base_port=options.base_port).layout(data_dir)
         machine = _restore_into(options, layout.node_dirs(), layout.members())
-        uses_store = options.snapshots or has_values(machine)
+        uses_store = options.has_backups or has_values(machine)
         save_backups(data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None)
     # `raftkv up` finds the store in its own directory without being told.
-    store_argument = _snapshots_argument(machine, values) if options.snapshots else ""
+    store_argument = _snapshots_argument(values) if options.has_backups and has_values(machine) else ""
     click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{store_argument}")
 
 
@@ -281,6 +288,8 @@ def _restore_into(options: _Options, directories: dict[str, Path], members: tupl
         store=options.values,
         shared_id=options.new_cluster_id or None,
         keys=disk_keys(),
+        may_decrypt=may_decrypt(),
+        has_backups=options.has_backups,
         revisions=options.revisions,
         is_copy=options.copy,
         is_local=not options.members,
@@ -303,9 +312,11 @@ def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) 
     return {only: data_dir}
 
 
-def print_serve_commands(directories: dict[str, Path], machine: Machine, values: Destination) -> None:
+def print_serve_commands(
+    directories: dict[str, Path], machine: Machine, values: Destination, *, has_backups: bool
+) -> None:
     """Shows how to start the members whose directories now hold the state of `machine`."""
-    store_argument = _snapshots_argument(machine, values)
+    store_argument = _snapshots_argument(values) if has_backups or has_values(machine) else ""
     for name, directory in directories.items():
         instruct(
             f"  {name}: raftkv serve --name {name} --data-dir {shlex.quote(str(directory))}{store_argument} …"
@@ -322,6 +333,5 @@ def explain_copy(old: Original, members: tuple[Member, ...]) -> None:
             )
 
 
-def _snapshots_argument(machine: Machine, values: Destination) -> str:
-    """Returns the argument that the restored nodes need to find their values, or ""."""
-    return f" --snapshots {shlex.quote(values.url)}" if has_values(machine) else ""
+def _snapshots_argument(values: Destination) -> str:
+    return f" --snapshots {shlex.quote(values.url or 'URL')}"

@@ -32,6 +32,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.moments import NotRestorable
 from raftkv.backup.reading.recovery import LATEST, Target, choose_cluster
+from raftkv.config import NONE, unless_none
 from raftkv.config.secrets import read_backup_keys
 from raftkv.errors import (
     BadRequest,
@@ -84,10 +85,17 @@ def store_option(
         envvar="RAFTKV_SNAPSHOTS",
         show_envvar=True,
         metavar="URL",
-        callback=lambda ctx, option, value: value and store_url(value),
+        callback=_parse_store,
         help="Backup store: a directory, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE."
         + ("" if required else " [default: the store used by the running cluster]"),
     )(backup_key_option(command))
+
+
+def _parse_store(ctx: click.Context, option: click.Parameter, value: str | None) -> str | None:
+    """In the environment of a node without backups, RAFTKV_SNAPSHOTS may be `none`."""
+    if value == NONE and option.required:
+        raise click.MissingParameter(ctx=ctx, param=option)
+    return store_url(url) if (url := unless_none(value)) else None
 
 
 def _remember_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
@@ -104,7 +112,7 @@ backup_key_option = click.option(
     expose_value=False,
     metavar="FILE",
     help="Key file for an encrypted backup store or data directory. Alternatively, set RAFTKV_BACKUP_KEY to "
-    "the key.",
+    "the key. With `none`, a copy of an encrypted cluster is written in plaintext.",
 )
 
 
@@ -121,27 +129,32 @@ def backup_keys() -> tuple[bytes, ...]:
     return keys
 
 
-def _remember_encrypt(ctx: click.Context, option: click.Parameter, value: bool) -> None:
+def _remember_encrypt(ctx: click.Context, option: click.Parameter, value: bool | None) -> None:
     ctx.meta[_ENCRYPT] = value
 
 
 # The command reads this option with `disk_keys`.
 encrypt_option = click.option(
-    "--encrypt-data-dir",
-    is_flag=True,
+    "--encrypt-data-dir/--no-encrypt-data-dir",
+    default=None,
     envvar="RAFTKV_ENCRYPT_DATA_DIR",
     show_envvar=True,
     callback=_remember_encrypt,
     expose_value=False,
     help="Encrypt the new data directories with the first backup key. The nodes then require this key to "
-    "start.",
+    "start. [default: as in the original cluster]",
 )
+
+
+def may_decrypt() -> bool:
+    """Whether the user has asked for unencrypted data directories by name."""
+    return click.get_current_context().meta.get(_ENCRYPT) is False
 
 
 def disk_keys() -> DiskKeys:
     """Returns the data directories' encryption settings from the command's options or the environment. Raises
     ConfigError."""
-    keys = DiskKeys(backup_keys(), click.get_current_context().meta.get(_ENCRYPT, False))
+    keys = DiskKeys(backup_keys(), bool(click.get_current_context().meta.get(_ENCRYPT)))
     if keys.encrypts and not keys.keys:
         raise ConfigError("--encrypt-data-dir needs --backup-key-file, or RAFTKV_BACKUP_KEY")
     return keys

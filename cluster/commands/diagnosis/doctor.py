@@ -30,6 +30,7 @@ from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.client import Client, ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
+from raftkv.config import unless_none
 from raftkv.restore.locations import store_url
 from raftkv.system.units import readable_size
 
@@ -56,6 +57,7 @@ Exits with code 1 if any check fails."""
     envvar="RAFTKV_SNAPSHOTS",
     show_envvar=True,
     metavar="URL",
+    callback=lambda ctx, option, value: unless_none(value) or None,
     help="Test this backup store: a directory, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. For Ceph, you "
     "can set RAFTKV_CEPH_CONF, RAFTKV_CEPH_KEYRING and RAFTKV_CEPH_USER.",
 )

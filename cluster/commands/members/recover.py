@@ -35,6 +35,7 @@ from cluster.commands.backups.store_options import (
     disk_keys,
     encrypt_option,
     exit_on_raftkv_error,
+    may_decrypt,
     short_revisions_option,
     skip_lost_option,
 )
@@ -45,12 +46,13 @@ from cluster.commands.wording import WARNING_PREFIX, findings_only_option, instr
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.reading.moments import text_of
 from raftkv.backup.tiered.objects import Objects
+from raftkv.config import NONE, unless_none
 from raftkv.errors import BadRequest, ClusterReplaced, Fatal
-from raftkv.model import Member
+from raftkv.model import Member, Protections
 from raftkv.node.copies import Original
 from raftkv.node.in_place import locked, old_data_in, set_aside
 from raftkv.node.peers.identity import name_in
-from raftkv.node.restore import choose_revisions, require_empty, restore
+from raftkv.node.restore import KEEPS_ENCRYPTION, choose_revisions, keys_for, require_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.node.succession import forget_verdict, generate_recovered_id, load_verdict, read_verdict
 from raftkv.raft.core.quorum import majority
@@ -111,7 +113,12 @@ class _Options:
 
     @property
     def values(self) -> Destination:
-        return Destination(self.snapshots and new_store_url(self.snapshots), self.skip_lost)
+        url = unless_none(self.snapshots)
+        return Destination(url and new_store_url(url), self.skip_lost)
+
+    def has_backups(self, disk: Salvaged, *, is_copy: bool) -> bool:
+        """Whether the new cluster's nodes need a backup store. A copy must not use that of the original."""
+        return bool(disk.recovered.source_protections.has_backups) and not is_copy and self.snapshots != NONE
 
 
 @click.command(
@@ -219,6 +226,7 @@ To test recovery on a stopped learner's machine, using different ports:
     "--mirror",
     default="",
     metavar="URL",
+    callback=lambda ctx, option, value: unless_none(value),
     help="Mirror of the old cluster's backup store. Like --snapshots, it is checked for later writes.",
 )
 @findings_only_option
@@ -351,6 +359,12 @@ def _create_cluster(options: _Options, disk: Salvaged, keys: DiskKeys, *, is_cop
         _check_still_lost(_old_cluster(disk), assume_lost=options.assume_lost)
     if options.in_place:
         click.echo(f"kept: the old data, in {set_aside(data_dir)}")
+    new_keys = keys_for(disk.recovered, keys, may_decrypt=may_decrypt())
+    if new_keys != keys:
+        click.echo(KEEPS_ENCRYPTION)
+    has_backups = options.has_backups(disk, is_copy=is_copy)
+    # Older data doesn't record this, but a node with a key encrypts its backups.
+    encrypts_backups = disk.recovered.source_protections.encrypts_backups or bool(keys.keys and disk.stores)
     restored = restore(
         disk.recovered,
         options.directories,
@@ -358,7 +372,8 @@ def _create_cluster(options: _Options, disk: Salvaged, keys: DiskKeys, *, is_cop
         cluster=cluster,
         abandons=True,
         copy_of=_old_cluster(disk) if is_copy else None,
-        disk_keys=keys,
+        disk_keys=new_keys,
+        protections=Protections(has_backups or None, encrypts_backups),
         owned_like=data_dir if data_dir.exists() and data_dir.stat().st_uid else disk.directory,
     )
     return restored.membership.cluster
@@ -377,7 +392,8 @@ def _report_recovery(options: _Options, disk: Salvaged, cluster: str, *, is_copy
     if written_at := _last_write_time(disk):
         click.echo(f"last write on that disk: {written_at}")
     click.echo(f"made: cluster {cluster} of {', '.join(options.directories)}")
-    print_serve_commands(options.directories, machine, options.values)
+    has_backups = options.has_backups(disk, is_copy=is_copy)
+    print_serve_commands(options.directories, machine, options.values, has_backups=has_backups)
     if is_copy:
         explain_copy(_old_cluster(disk), options.members)
         return

@@ -38,6 +38,7 @@ from cluster.deployment.hosts import Admission, Hosts
 from cluster.deployment.plan import DeploymentPlan, parse_host
 from cluster.deployment.rotation import Rotation, RotationStopped
 from raftkv.client import SyncClient, tls_context
+from raftkv.config import unless_none
 from raftkv.config.kinds import MEMBERS_MAX, value_for
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
@@ -244,7 +245,9 @@ def init(**arguments: Any) -> None:
             _check_change(directory, changes, len(options.hosts))
             _change(directory, options, new)
         else:
-            plan = _new_plan(options.hosts, options.port, options.snapshots, options.aliases)
+            plan = _new_plan(
+                options.hosts, options.port, unless_none(options.snapshots) or None, options.aliases
+            )
             _create(directory, plan, options.package, new, auto_restore=options.auto_restore)
     except (OSError, ValueError, ConfigError) as error:
         raise click.ClickException(f"{options.path}: {error}") from None

@@ -24,7 +24,13 @@ from cluster.commands.arguments import Number
 from cluster.commands.wording import warn
 from cluster.local import LocalCluster
 from cluster.local.background import Caller, continue_in_background
-from cluster.local.backup_settings import BackupSettings, choose_backups, save_backups, warn_of_missing_key
+from cluster.local.backup_settings import (
+    BackupSettings,
+    choose_backups,
+    have_backups_ended,
+    key_file_argument,
+    save_backups,
+)
 from cluster.local.data_directory import (
     DEFAULT_DATA_DIR,
     NODES_MAX,
@@ -36,8 +42,6 @@ from cluster.local.data_directory import (
     locked,
     own_store,
     resolve_settings,
-    save_flags,
-    warn_of_dropped_flags,
 )
 from cluster.local.layout import Layout
 from cluster.local.nodes import READY_TIMEOUT_SECONDS
@@ -52,6 +56,7 @@ from cluster.local.supervisor import (
     end_of_log,
     report,
 )
+from raftkv.config import NONE
 from raftkv.config.secrets import read_backup_keys
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_credentials
@@ -89,6 +94,15 @@ class _UpOptions:
         """Whether a store is named after `--`, where it applies to this run only."""
         return "--snapshots" in self.serve_flags
 
+    @property
+    def encrypts_data(self) -> bool | None:
+        """The nodes' `--encrypt-data-dir`, or None if they are not given that setting."""
+        setting = SETTING_BY_NAME["encrypt_data_dir"]
+        if flags := self.serve_flags & {setting.flag, "--no-encrypt-data-dir"}:
+            return setting.flag in flags
+        value = os.environ.get(setting.environment)
+        return setting.parse(value, setting.environment) if value else None
+
 
 @dataclass(frozen=True, slots=True)
 class _BackupPlan:
@@ -97,6 +111,7 @@ class _BackupPlan:
     variables: Mapping[str, str]  # These locate the store.
     to_save: BackupSettings | None  # what later runs reuse
     is_key_wrong: bool = False
+    have_ended: bool = False
 
 
 @click.command(
@@ -160,7 +175,7 @@ Examples:
     "--auto-restore",
     is_flag=True,
     help="If every node's data is missing, restore the latest state from the backup store instead of "
-    "starting an empty cluster.",
+    "waiting.",
 )
 @click.option(
     "--restore-from",
@@ -187,7 +202,8 @@ Examples:
     show_envvar=True,
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Encrypt backups with the first key in FILE. Any key in the file can be used to restore.",
+    help="Encrypt backups with the first key in FILE. Any key in the file can be used to restore. "
+    "`none` ends encryption.",
 )
 # scripts/up uses this option to stop its Ceph cluster before `raftkv down` returns.
 @click.option("--after-stop", hidden=True, help="A shell command to run once the nodes have stopped.")
@@ -204,8 +220,7 @@ def up(**arguments: Any) -> None:
     Each node logs to DATA_DIR/NAME/node.log. With --detach, restarts and elections are logged to
     DATA_DIR/up.log.
 
-    Arguments after `--` are passed to `raftkv serve` on every node. They apply to this run only, and the
-    next run warns about any that it omits.
+    Arguments after `--` are passed to `raftkv serve` on every node. They apply to this run only.
     """
     options = _checked(_UpOptions(**arguments))
     data_dir = options.data_dir
@@ -227,6 +242,8 @@ def up(**arguments: Any) -> None:
 
 def _checked(options: _UpOptions) -> _UpOptions:
     """Raises UsageError, or returns the options with `snapshots` as a URL."""
+    if options.snapshots == NONE:
+        options = replace(options, snapshots=None, no_snapshots=True)
     url = options.snapshots
     if options.serve_arguments and not options.serve_arguments[0].startswith("-"):
         raise click.UsageError(
@@ -243,6 +260,7 @@ def _checked(options: _UpOptions) -> _UpOptions:
             SETTING_BY_NAME["snapshots"].parse(url)
         if (key_file := options.backup_key_file) is not None and name_of(key_file) != str(key_file):
             read_backup_keys(key_file, {})  # The nodes would log it as an absolute path.
+        _ = options.encrypts_data  # Its variable may be invalid.
         if options.restore_from is None and not has_members(options.data_dir):
             reject_etcd_directory(options.data_dir)
     except ConfigError as error:
@@ -287,9 +305,9 @@ def _resolve_backups(options: _UpOptions) -> _BackupPlan:
     if chosen is None and options.auto_restore and not options.overrides_store:
         raise click.UsageError("--auto-restore needs a backup store: set --snapshots")
     if chosen is None:
-        return _BackupPlan(url=None, key_file=options.backup_key_file, variables={}, to_save=None)
-    if options.serve_flags.isdisjoint({"--snapshots", "--backup-key-file"}):
-        warn_of_missing_key(options.data_dir, chosen)
+        # Unless the backups were ended by name, the nodes decide whether their data allows omitting a store.
+        have_ended = options.no_snapshots or have_backups_ended(options.data_dir)
+        return _BackupPlan(None, options.backup_key_file, variables={}, to_save=None, have_ended=have_ended)
     if options.no_snapshots:
         warn(f"tiered storage needs {chosen.url}, so --no-snapshots is ignored.")
     is_key_wrong = has_members(options.data_dir) and _warn_of_wrong_key(chosen)
@@ -318,6 +336,7 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
         key_file=backups.key_file,
         store=store,
         is_copy=options.copy,
+        encrypts=options.encrypts_data,
     )
     if backups.url is None and not options.overrides_store and has_offloaded_values(data_dir):
         # The restore has created the default store, so later runs need its key.
@@ -331,8 +350,7 @@ def _run_cluster(
 ) -> int:
     """Runs the nodes until they are stopped, and returns the exit code."""
     data_dir = options.data_dir
-    store_options = _store_options(backups.url, backups.key_file, options)
-    warn_of_dropped_flags(data_dir, options.serve_flags.union(*store_options))
+    store_options = _store_options(NONE if backups.have_ended else backups.url, backups.key_file, options)
     notices = BackupNotices(data_dir)
     token_path = settings.layout(data_dir).token_path
     has_new_token = settings.auth and not token_path.exists()
@@ -343,10 +361,8 @@ def _run_cluster(
                 f"keep a copy of {token_path} elsewhere: a restored cluster accepts only its original tokens."
             )
         notices.show("auto_restored")
-        notices.show("store_has_other_cluster")
         # A mistyped option must not replace settings that work, so they are saved only now.
-        save_flags(data_dir, options.serve_flags)
-        if not backups.is_key_wrong:
+        if not (backups.is_key_wrong or options.overrides_store):
             save_backups(data_dir, backups.to_save)
 
     with LocalCluster(
@@ -386,7 +402,7 @@ def _store_options(url: str | None, key_file: Path | None, options: _UpOptions) 
     """Returns the options of `raftkv serve`, each with its value. An option that is not set is empty."""
     return [
         ("--snapshots", url) if url else (),
-        ("--backup-key-file", str(key_file.absolute())) if key_file else (),
+        ("--backup-key-file", key_file_argument(key_file)) if key_file else (),
         ("--values-in-store",) if options.values_in_store else (),
         ("--auto-restore",) if options.auto_restore else (),
     ]
@@ -414,7 +430,11 @@ def _wait_for_running(
     commands = " ".join(f"{node.command} " for node in nodes_in(data_dir).values())
     wanted = [" ".join(words) for words in wanted_options if words]
     missing = [option for option in wanted if f" {option} " not in commands]
-    if no_snapshots and re.search(" --snapshots[ =]", commands) and not has_offloaded_values(data_dir):
+    if (
+        no_snapshots
+        and re.search(f" --snapshots[ =](?!{NONE} )", commands)
+        and not has_offloaded_values(data_dir)
+    ):
         missing.append("--no-snapshots")
     if missing:
         raise click.ClickException(
@@ -458,7 +478,14 @@ def _renew_certificates(directory: Path) -> None:
 
 
 def _restore(
-    layout: Layout, url: str, *, old_cluster: str, key_file: Path | None, store: str, is_copy: bool
+    layout: Layout,
+    url: str,
+    *,
+    old_cluster: str,
+    key_file: Path | None,
+    store: str,
+    is_copy: bool,
+    encrypts: bool | None,
 ) -> None:
     """Fills the nodes' directories from the backup at `url`. Offloaded values are copied from there to
     `store`."""
@@ -476,7 +503,8 @@ def _restore(
             members=layout.members(),
             directories=layout.node_dirs(),
             store=Destination(store),
-            keys=DiskKeys(keys),
+            keys=DiskKeys(keys, encrypts=bool(encrypts and keys)),
+            may_decrypt=encrypts is False,
             is_copy=is_copy,
             is_local=True,
         )

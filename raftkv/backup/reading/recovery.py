@@ -33,7 +33,7 @@ from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMiss
 from raftkv.kv.machine import Machine
 from raftkv.kv.tokens import TokenTable
 from raftkv.levels import FIRST_LEVEL
-from raftkv.model import Member
+from raftkv.model import NO_PROTECTIONS, Member, Protections
 from raftkv.storage.snapshot.codec import Manifest, time_of
 
 LATEST: Final = "latest"
@@ -71,6 +71,7 @@ class Recovered:
     source_level: int = FIRST_LEVEL
     source_revision: int = 0
     source_members: tuple[Member, ...] = ()  # its latest members, if they are known
+    source_protections: Protections = NO_PROTECTIONS  # its latest ones
     damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was skipped
     other_history_index: int = (
         0  # If the latest state was requested, where another history in the store ends.
@@ -165,7 +166,7 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
     named = [cluster for cluster in survey.stored if cluster.startswith(prefix)]
     if only_reads and len(defaults := survey.defaults(named)) == 1:
         return defaults[0]
-    # Members that lose every disk start an empty cluster, whose backup must not head the list.
+    # Members that lost every disk may have started an empty cluster, whose backup must not head the list.
     backups = [survey.backup(each) for each in named]
     backups.sort(key=lambda each: (each.has_writes, each.last_time_ms, each.cluster), reverse=True)
     listing = ", ".join(_describe(survey, each) for each in backups)
@@ -255,6 +256,7 @@ class BackupHistory(Timeline):
             target=replace(recovered.target, tokens_index=tokens_index),
             source_level=FIRST_LEVEL if last is None else last.level,
             source_members=() if last is None else last.members,
+            source_protections=NO_PROTECTIONS if last is None else last.protections,
             source_revision=self.last_revision,
             damage=tuple(self.damage),
         )

@@ -147,7 +147,7 @@ class Maintenance:
         error = (
             f"this node has no --mirror, unlike {' and '.join(mirrors)}, so nothing is mirrored while it is "
             f"the leader: restart it with --mirror {as_setting(url)}. To remove the mirror, restart every "
-            "member without it"
+            "member with --mirror none"
         )
         return MirrorStatus(url, None, error, self._values.mirror.unmirrored_bytes)
 

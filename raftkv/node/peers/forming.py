@@ -30,10 +30,12 @@ disk to be the one that was added sends Found with the founding and the current 
 then begins with the founding entry, like every other, and Raft delivers the rest. With `joining`, a node only
 waits for this and takes no part in a bootstrap.
 
-With `auto_restore`, a member's Ready also says what it has found in the backup store, and the coordinator
-proceeds only if all agree. So one member with an unmounted store, or without the option, can't make the
-cluster start empty. If there is a backup, each member restores it before its Persist, the coordinator first
-(`node/auto_restore.py`). None may join with an empty log, because a majority of those could elect a leader
+A member's Ready also says what it has found in its backup store, and the coordinator proceeds only if all
+agree. So one member with an unmounted store, or without one, can't make the cluster start empty. If there is
+a backup, the members wait (`node/empty_store.py`). With `auto_restore`, each instead restores it before its
+Persist, the coordinator first (`node/auto_restore.py`).
+
+No member may join a restored cluster with an empty log, because a majority of those could elect a leader
 without the data. That danger ends when the cluster commits a later membership, which shows that a majority
 has the data. A member that is still empty then joins like one that was added.
 
@@ -61,7 +63,7 @@ class Undecided(msgspec.Struct, frozen=True, tag=True):
 
 
 class NoBackup(msgspec.Struct, frozen=True, tag=True):
-    """A member would start empty, because it has found no backup or runs without `auto_restore`."""
+    """A member would start empty, because it has found no backup or has no backup store."""
 
 
 class HasBackup(msgspec.Struct, frozen=True, tag=True):
@@ -183,7 +185,7 @@ class _Empty:
     ready: dict[str, Finding] = field(default_factory=dict)
     # On the others: the latest probe. It is kept, because the connection for the response may come later.
     probe: _ReceivedProbe | None = None
-    finding: Finding = UNDECIDED  # With `auto_restore`: the latest inspection's result.
+    finding: Finding = UNDECIDED  # With a backup store: the latest inspection's result.
     offered: Membership | None = None  # a restored cluster that this node joins once it has the state too
     staged: Membership | None = None  # the cluster whose state this node has restored
 
@@ -220,8 +222,10 @@ class Forming:
         founding: Membership | None,
         generate: Callable[[], str],
         joining: bool = False,
+        has_store: bool = False,
         auto_restore: bool = False,
     ) -> None:
+        self._inspects_store = has_store or auto_restore
         self._auto_restore = auto_restore
         self._identity = identity
         self._joining = joining
@@ -391,15 +395,12 @@ class Forming:
         """Responds to the latest probe, but only to the instance of the coordinator that sent it."""
         if state.probe is None or not self._is_connected_to(self._coordinator, state.probe.instance):
             return ()
-        finding = self._own_finding(state)
-        if finding != NO_BACKUP and not self._connected[self._coordinator].auto_restore:
-            return ()  # That coordinator can only start an empty cluster.
-        return (SendControl(self._coordinator, Ready.of(state.probe.round, finding)),)
+        return (SendControl(self._coordinator, Ready.of(state.probe.round, self._own_finding(state))),)
 
     def _own_finding(self, state: _Empty) -> Finding:
         if state.offered is not None:
             return UNDECIDED  # It is about to join that cluster, so it must not agree to another.
-        return state.finding if self._auto_restore else NO_BACKUP
+        return state.finding if self._inspects_store else NO_BACKUP
 
     def _agreed_finding(self, state: _Empty) -> Finding:
         own = self._own_finding(state)

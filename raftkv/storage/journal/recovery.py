@@ -103,6 +103,12 @@ def recover(
     )
 
 
+def is_encrypted(names: Sequence[str], read: Callable[[str, int], bytes]) -> bool:
+    """Whether a live segment is encrypted. Reads only the headers. Raises JournalDamaged."""
+    numbers = sorted(parsed.number for parsed in map(parse_name, names) if parsed and parsed.finished)
+    return any(header.encryption for header in _chain(numbers, read))
+
+
 def _check_continues(header: SegmentHeader, sequence: int) -> None:
     """Frames are numbered across segments, which reveals any that are missing from the end of one."""
     if header.first_sequence != sequence:

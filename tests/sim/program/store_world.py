@@ -103,6 +103,7 @@ class StoreNode(Node):
             super()._config(),
             snapshots=self.flags.store.address,
             mirror=None if self.flags.mirror is None else self.flags.mirror.address,
+            declined=frozenset(["mirror"] if self.flags.mirror is None else []),
             backup_keys=self.flags.keys,
             backup_window=self.flags.window_s or self._world.window_s,
             scrub_interval=4.0,

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from cluster.local.backup_settings import choose_backups, save_backups, trial_ceph_dir, warn_of_missing_key
+from cluster.local.backup_settings import choose_backups, have_backups_ended, save_backups, trial_ceph_dir
 
 
 @pytest.fixture
@@ -26,8 +26,6 @@ def start(data, url=None, *, key_file=None, reuses_store=True, **variables):
         chosen = choose_backups(
             data, url=url, key_file=key_file, needs_store=False, reuses_store=reuses_store
         )
-        if chosen:
-            warn_of_missing_key(data, chosen)
     save_backups(data, chosen)
     return chosen
 
@@ -40,17 +38,18 @@ def test_the_endpoint_is_saved_with_its_store_but_no_secret_is(data):
     assert "moved" not in start(data, "s3://other/b").variables.values()
 
 
-def test_a_missing_key_is_reported_at_every_start(data, capsys):
-    start(data, "file:///store", RAFTKV_BACKUP_KEY="ab" * 32)
-    start(data)
-    start(data)
-    start(data, RAFTKV_BACKUP_KEY="ab" * 32)
-    assert capsys.readouterr().err.count("will fail") == 2
+def test_only_a_run_without_the_store_counts_as_its_end(data, tmp_path):
+    start(data, "file:///store")
+    assert not have_backups_ended(data)
+    copy = data.rename(tmp_path / "copy")
+    assert not have_backups_ended(copy)
+    start(copy, reuses_store=False)
+    assert have_backups_ended(copy)
 
 
 def test_a_store_keeps_its_key_while_it_is_not_in_use(data, tmp_path):
     first = start(data, "file:///store", key_file=tmp_path / "keys")
-    assert not start(data, "file:///mistyped").has_key
+    assert not start(data, "file:///mistyped").key_file
     start(data, reuses_store=False)
     assert start(data, "file:///store") == first
 
@@ -58,7 +57,7 @@ def test_a_store_keeps_its_key_while_it_is_not_in_use(data, tmp_path):
 def test_the_settings_of_release_0_7_0_are_read(data):
     saved = {"url": "file:///store", "key_file": "/keys", "has_key": True, "data_dir": str(data.resolve())}
     (data / "backups.json").write_text(json.dumps(saved))
-    assert start(data) == ("file:///store", "/keys", True, {})
+    assert start(data) == ("file:///store", "/keys", {})
 
 
 def test_a_store_inside_the_directory_is_saved_too(data):

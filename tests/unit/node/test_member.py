@@ -29,7 +29,7 @@ from raftkv.errors import (
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
-from raftkv.model import Identity, Membership, Placement, StoreIdentity
+from raftkv.model import Identity, Membership, Placement
 from raftkv.node import raft_node, store_jobs
 from raftkv.node.copies import Original, mark_as_copy
 from raftkv.node.peers.admission import DUPLICATE, AdmissionState, Rejection
@@ -352,18 +352,6 @@ async def test_the_store_and_the_mirror_fail_and_recover_separately(tmp_path: Pa
         ) == expected
         assert (found.stores, found.headroom_bytes) == (2, 5)
         clock.return_value += 1
-
-
-@pytest.mark.parametrize(
-    ("before", "now", "missing"),
-    [(0, 0, []), (1, 0, ["/store"]), (1, 1, []), (2, 1, ["/mirror"]), (2, 2, [])],
-)
-def test_a_start_with_fewer_stores_than_before_is_logged(caplog, before: int, now: int, missing) -> None:
-    store, mirror = StoreIdentity("/store", "1"), StoreIdentity("/mirror", "2")
-    membership = Membership("c", (), (), store=store if before else None, copies=(mirror,) * (before - 1))
-    settings = Mock(maintenance=MaintenanceSettings(mirror=Mock() if now == 2 else None))
-    store_jobs.warn_if_backups_stopped(membership, settings, has_store=now > 0)
-    assert [each.url for each in (store, mirror) if each.url in caplog.text] == missing
 
 
 @pytest.mark.parametrize("backup", ["current", "behind", "unreachable"])

@@ -170,6 +170,7 @@ EXAMPLES: Final[dict[type, Any]] = {
         "unfit": [],
         "cluster_secrets": 1,
         "disk_key": None,
+        "encrypted": False,
     },
 }
 

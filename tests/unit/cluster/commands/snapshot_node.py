@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftkv.storage.snapshot.codec import Manifest
+from tests.unit.cluster.statuses import single_node_status
 from tests.unit.fake_node import Reply, Request, Word, problem
 
 
@@ -14,6 +15,8 @@ def serving(local: Path, snapshot: Manifest) -> Callable[[Request], Word]:
     """Returns a handler that responds like a node that has the snapshot."""
 
     def respond(request: Request) -> Word:
+        if request.target == "/v1/status":
+            return Reply(200, json.dumps(single_node_status()).encode())
         match request.target.removeprefix("/v1/snapshots").split("/")[1:]:
             case []:
                 return Reply(200, json.dumps({"snapshots": [{"id": snapshot.id}]}).encode())

@@ -79,9 +79,6 @@ class Restoring(Simulation):
         for action in actions:
             if isinstance(action, Persist) and STORE in self.finds.values():
                 assert action.membership == process.staged
-            elif isinstance(action, SendControl) and isinstance(action.control, Ready):
-                # An older coordinator can't read the finding.
-                assert action.control.finding == NO_BACKUP or self.finds[action.peer] != OFF
         super().execute(process, actions)
 
     def form(self):

@@ -1,0 +1,104 @@
+"""Real members wait beside a backup, and stop one at a time if they omit a protection."""
+
+import secrets
+import shutil
+import subprocess
+import sys
+
+from cluster.local import LocalCluster, find_base_port
+from raftkv.client import SyncClient
+from tests.support.waiting import HANG_S, wait_until
+
+
+def start_with(cluster, name, *flags):
+    cluster._extra_args = flags
+    cluster.start(name)
+
+
+def refusal(cluster, name, *flags):
+    start_with(cluster, name, *flags)
+    assert cluster.wait_stopped(name) == 2
+    return "".join(cluster.last_log_lines(name, only_last_run=True))
+
+
+def test_one_member_with_the_backup_holds_up_the_others(tmp_path):
+    store = f"--snapshots={tmp_path.as_uri()}/store"
+    with LocalCluster(tmp_path / "data", base_port=find_base_port(3), extra_args=[store]) as cluster:
+        cluster.start_all()
+        wait_until(lambda: any(tmp_path.glob("store/**/*.catalogue")))
+        cluster.kill_all()
+        for directory in cluster.node_dirs().values():
+            shutil.rmtree(directory)
+        start_with(cluster, "n1")
+        start_with(cluster, "n2", f"{store}-unmounted")
+        start_with(cluster, "n3", store)
+        wait_until(lambda: b"has a backup" in cluster.get("n3", "/readyz").body)
+        wait_until(lambda: b"n3: its check of the backup store" in cluster.get("n1", "/readyz").body)
+        assert not cluster.status("n3")["auto_restore"]["enabled"]
+        assert not any(status["cluster_id"] for status in cluster.statuses().values())
+
+        cluster.stop("n3")
+        start_with(cluster, "n3", f"{store}-unmounted")
+        cluster.wait_ready()
+
+
+def test_a_new_member_gets_no_data_until_it_has_the_protections(tmp_path):
+    (tmp_path / "key").write_text(secrets.token_hex(32))
+    flags = [
+        f"--snapshots={tmp_path.as_uri()}/store",
+        f"--backup-key-file={tmp_path}/key",
+        "--encrypt-data-dir",
+    ]
+    with LocalCluster(tmp_path / "data", base_port=find_base_port(3), extra_args=flags) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        with SyncClient(cluster.api_urls()[:2], timeout_s=100) as client:
+            client.put("key", "value")
+            wait_until(lambda: any(each["log_archive"]["index"] for each in cluster.statuses().values()))
+            cluster.stop("n3")
+            assert "--snapshots none" in refusal(cluster, "n3", *flags[1:])
+            client.put("key", "the others still serve")
+
+            client.remove_member("n3")
+            shutil.rmtree(cluster.node_dir("n3"))
+            client.add_member("n3", peer=cluster.raft_address("n3"), client_url=cluster.api_url("n3"))
+        reason = refusal(cluster, "n3", "--join", flags[0])
+        assert "--backup-key-file none" in reason
+        assert "--no-encrypt-data-dir" in reason
+        assert not list(cluster.node_dir("n3").glob("snapshots/*.manifest"))
+        start_with(cluster, "n3", "--join", *flags)
+        cluster.wait_ready()
+        cluster.stop("n3")
+        start_with(cluster, "n3", *flags[:2], "--no-encrypt-data-dir")
+        cluster.wait_ready()
+        assert cluster.status("n3")["disk_key"] is None
+
+
+def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
+    (tmp_path / "key").write_text(secrets.token_hex(32))
+    port = find_base_port(1)
+
+    def raftkv(*arguments):
+        command = [sys.executable, "-m", "raftkv", *arguments]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_S)
+
+    def up(*flags, code=0):
+        result = raftkv("up", "-d", "--nodes=1", f"--base-port={port}", *flags)
+        if not result.returncode:
+            raftkv("backup", "create", f"--endpoints=http://127.0.0.1:{port}")
+            raftkv("down")
+        assert result.returncode == code, result
+        return result.stderr
+
+    up("--snapshots=store", "--backup-key-file=key", "--", "--encrypt-data-dir")
+    reason = up(code=1)
+    assert "--no-encrypt-data-dir" in reason
+    assert "go after `--`" in reason
+    up("--", "--no-encrypt-data-dir")
+    assert "--backup-key-file none" in up("--snapshots=plain", code=1)
+    up("--snapshots=plain", "--backup-key-file=none")
+    up("--snapshots=none")
+    up()
+    shutil.rmtree(tmp_path / "raftkv-data")
+    assert "has a backup of cluster" in up("--snapshots=plain", code=1)
+    up("--snapshots=empty")

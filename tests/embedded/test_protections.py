@@ -1,0 +1,234 @@
+"""A protection ends only by name, in restarts, copies, restores and recoveries."""
+
+import secrets
+from functools import partial
+
+import pytest
+from click.testing import CliRunner
+
+from cluster.cli import cli
+from raftkv.embedded import Node
+from raftkv.errors import ConfigError
+from raftkv.levels import LEVEL_MIN
+from raftkv.node.raft_node import RaftNode
+from raftkv.raft import protocol
+from tests.support.waiting import wait_until
+
+VALUE = b"nobody reads this on a disk"
+MEMBER = "--member=n1=127.0.0.1:1,http://127.0.0.1:2"
+
+
+class Site:
+    """A node's directory, with the settings of all four protections."""
+
+    def __init__(self, root, started):
+        self._started = started  # every `RaftNode` so far
+        self.root, self.key = root, root / "key"
+        self.key.write_text(secrets.token_hex(32))
+        self.key.chmod(0o600)
+        self.settings = {
+            "snapshots": self.url("store"),
+            "mirror": self.url("mirror"),
+            "backup_key_file": self.key,
+            "encrypt_data_dir": True,
+        }
+
+    def url(self, name):
+        return (self.root / name).as_uri()
+
+    def only(self, *names):
+        return {name: self.settings[name] for name in names}
+
+    def node(self, directory="node", **settings):
+        return Node(data_dir=self.root / directory, **settings)
+
+    def run(self, directory="node", **settings):
+        """Runs a node until the cluster has recorded its settings, and its backup is current."""
+        with self.node(directory, **settings) as node:
+            node.client.put("secret", VALUE)
+            wait_until(partial(is_settled, self._started[-1]))
+
+    def refusal(self, directory="node", **settings):
+        with pytest.raises(ConfigError) as caught, self.node(directory, **settings):
+            pass
+        return str(caught.value)
+
+    def files(self, directory):
+        paths = (self.root / directory).rglob("*")
+        return {path: path.read_bytes() for path in paths if path.is_file() and path.parent.name != "reserve"}
+
+    def is_encrypted(self, directory):
+        starts = (content[:7] for path, content in self.files(directory).items() if "manifest" in path.name)
+        (verdict,) = {start == b"rkv-enc" for start in starts}
+        return verdict
+
+
+def is_settled(raft):
+    membership, jobs, settings = raft.engine.core.committed_membership, raft._stores, raft._protections
+    if jobs is not None:
+        is_current = jobs.archived() >= raft.machine.applied_index
+        if not (jobs.uses_own_store and is_current and bool(membership.copies) == settings.has_mirror):
+            return False
+    wanted = settings.to_record(membership, is_store_in_use=jobs is not None)
+    return membership.level == protocol.PROTOCOL and (
+        membership.level == LEVEL_MIN or membership.protections == wanted
+    )
+
+
+def raftkv(*arguments, code=0, **variables):
+    result = CliRunner().invoke(cli, list(map(str, arguments)), env=variables)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    started, start = [], RaftNode.start
+    monkeypatch.setattr(RaftNode, "start", lambda node: started.append(node) or start(node))
+    monkeypatch.chdir(tmp_path)
+    return Site(tmp_path, started)
+
+
+@pytest.fixture(params=["this release", "previous release"])
+def protect(request, site, monkeypatch):
+    """Creates the data of a node with the named protections. The previous level has no record of them."""
+
+    def run(*names):
+        with monkeypatch.context() as patch:
+            if request.param == "previous release":
+                patch.setattr(protocol, "PROTOCOL", LEVEL_MIN)
+            site.run(**site.only(*names))
+
+    return run
+
+
+def test_backups_end_only_by_name(site, protect):
+    protect("snapshots")
+    refusal = site.refusal()
+    assert f"set --snapshots {site.url('store')}," in refusal
+    assert "set --snapshots none" in refusal
+    site.run(snapshots="none")
+    site.run()
+    site.run(**site.only("snapshots"))
+    assert "--snapshots none" in site.refusal()
+
+
+def test_a_mirror_ends_only_by_name(site, protect):
+    protect("snapshots", "mirror")
+    refusal = site.refusal(**site.only("snapshots"))
+    assert f"set --mirror {site.url('mirror')}," in refusal
+    assert "set --mirror none" in refusal
+    site.run(**site.only("snapshots"), mirror="none")
+    site.run(**site.only("snapshots"))
+
+
+def test_ending_the_backups_needs_no_word_of_their_mirror_or_key(site):
+    site.run(**site.only("snapshots", "mirror", "backup_key_file"))
+    site.run(snapshots="none")
+    site.run()
+    assert "--backup-key-file none" in site.refusal(snapshots=site.url("new"))
+
+
+def test_backups_become_plaintext_only_by_name(site, protect):
+    protect("snapshots", "backup_key_file")
+    for store in ("store", "new"):
+        assert "set --backup-key-file none" in site.refusal(snapshots=site.url(store))
+    assert not (site.root / "new").exists()
+    site.run(snapshots=site.url("new"), backup_key_file="none")
+    site.run(snapshots=site.url("new"))
+
+
+def test_a_move_to_another_store_needs_only_its_url(site, protect):
+    protect("snapshots")
+    site.run(snapshots=site.url("new"))
+    assert site.url("new") in site.refusal()
+
+
+def test_a_key_that_the_store_has_rejected_can_be_dropped(site):
+    site.run(**site.only("snapshots"))
+    with site.node(**site.only("snapshots", "backup_key_file")) as node:
+        wait_until(lambda: "is not encrypted" in str(node.client.status()["alarms"]))
+    site.run(**site.only("snapshots"))
+
+
+def test_a_disk_is_decrypted_only_by_name(site, protect):
+    protect("backup_key_file", "encrypt_data_dir")
+    assert "set --no-encrypt-data-dir" in site.refusal(**site.only("backup_key_file"))
+    site.run(**site.only("backup_key_file"), encrypt_data_dir=False)
+    assert any(VALUE in content for content in site.files("node").values())
+    site.run()
+
+
+def test_one_refusal_names_every_omission_and_changes_no_file(site):
+    site.run(**site.settings)
+    before = site.files("node")
+    refusal = site.refusal(**site.only("backup_key_file"))
+    assert site.files("node") == before
+    assert all(flag in refusal for flag in ("--snapshots none", "--mirror none", "--no-encrypt-data-dir"))
+
+
+def test_a_cluster_without_protections_accepts_their_end(site):
+    site.run(snapshots="none", mirror="none", backup_key_file="none", encrypt_data_dir=False)
+    site.run()
+
+
+@pytest.mark.parametrize("command", [("create",), ("download", "latest")])
+@pytest.mark.parametrize("protection", ["snapshots", "encrypt_data_dir"])
+def test_a_copy_is_in_plaintext_only_by_name(site, command, protection):
+    with site.node(**site.only(protection, "backup_key_file")) as node:
+        node.client.put("secret", VALUE)
+        node.client.create_snapshot()
+        copy = partial(raftkv, "backup", *command, f"--endpoints={node.url}")
+        assert "set --backup-key-file none" in copy(site.root / "copy", code=2)
+        assert not (site.root / "copy").exists()
+        copy(site.root / "copy", f"--backup-key-file={site.key}")
+        copy(site.root / "by-variable", RAFTKV_BACKUP_KEY=site.key.read_text())
+        copy(site.root / "plain", "--backup-key-file=none")
+    assert [site.is_encrypted(each) for each in ("copy", "by-variable", "plain")] == [True, True, False]
+
+
+def test_a_key_that_encrypts_nothing_is_not_needed_for_a_copy(site):
+    with site.node(**site.only("backup_key_file")) as node:
+        raftkv("backup", "create", site.root / "copy", f"--endpoints={node.url}", RAFTKV_SNAPSHOTS="none")
+    assert not site.is_encrypted("copy")
+
+
+def restore(site, directory, *options):
+    source = (f"--from={site.url('store')}", f"--backup-key-file={site.key}")
+    raftkv("backup", "restore", *source, "--only=n1", MEMBER, f"--data-dir={site.root / directory}", *options)
+
+
+def recover(site, directory, *options):
+    source = (f"--from={site.root / 'node'}", f"--backup-key-file={site.key}")
+    raftkv("cluster", "recover", "--unsafe", *source, MEMBER, f"--data-dir={site.root / directory}", *options)
+
+
+@pytest.mark.parametrize("rebuild", [restore, recover])
+@pytest.mark.parametrize("encrypts_disk", [True, False])
+def test_a_new_cluster_keeps_the_encryption_of_its_source(site, rebuild, encrypts_disk):
+    site.run(**site.only("snapshots", "backup_key_file"), encrypt_data_dir=encrypts_disk)
+    rebuild(site, "kept")
+    rebuild(site, "plain", "--no-encrypt-data-dir")
+    assert (site.is_encrypted("kept"), site.is_encrypted("plain")) == (encrypts_disk, False)
+    assert "set --backup-key-file none" in site.refusal("plain", snapshots=site.url("new"))
+    site.run("kept", **site.only("snapshots", "backup_key_file"), encrypt_data_dir=encrypts_disk or None)
+
+
+@pytest.mark.parametrize(
+    ("rebuild", "options", "needs_store"),
+    [
+        (recover, (), True),
+        (recover, ("--snapshots=none",), False),
+        (recover, ("--copy",), False),
+        (restore, ("--snapshots=new",), True),
+        (restore, ("--snapshots=new", "--copy"), False),
+        (restore, (), False),
+    ],
+)
+def test_a_new_cluster_needs_the_store_that_it_was_meant_to_have(site, rebuild, options, needs_store):
+    site.run(**site.only("snapshots", "backup_key_file"))
+    rebuild(site, "rebuilt", *options)
+    if needs_store:
+        assert "set --snapshots none" in site.refusal("rebuilt")
+        site.run("rebuilt", snapshots="none")
+    site.run("rebuilt")
