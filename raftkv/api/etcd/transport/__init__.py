@@ -7,5 +7,5 @@ Whichever way a call arrives, it becomes a request for the pipeline that both AP
     grpc_streams.py   gRPC streams that stay open: watches, keepalives, health and an election's observers
     gateway.py        the HTTP endpoints of the methods, among them etcd's JSON gateway
     json_mapping.py   converts between the gateway's JSON and protobuf
-    calls.py          turns a call into a plan for the pipeline
+    calls.py          turns a call into a plan for the pipeline; `transaction_size.py` checks its size first
 """

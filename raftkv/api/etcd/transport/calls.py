@@ -8,13 +8,21 @@ from google.protobuf.message import DecodeError, Message
 
 from raftkv.api.etcd.conversions import serialized, serialized_stream
 from raftkv.api.etcd.encoding import MESSAGE, LargeMessage
+from raftkv.api.etcd.errors import TOO_MANY_OPERATIONS, EtcdError
+from raftkv.api.etcd.messages_pb2 import TxnRequest
 from raftkv.api.etcd.methods import Method
+from raftkv.api.etcd.services.transactions import operations_total_max
+from raftkv.api.etcd.transport.transaction_size import is_oversized
 from raftkv.api.pipeline.request import Request, RequestPlan, Streamed
 from raftkv.api.wire.responses import Response
 from raftkv.errors import BadRequest
 
 
 def decode(method: Method, request: Request) -> RequestPlan:
+    if method.request is TxnRequest and is_oversized(
+        request.whole_body, operations_total_max(request.limits)
+    ):
+        raise EtcdError(TOO_MANY_OPERATIONS)
     try:
         message = method.request.FromString(request.whole_body)
     except DecodeError as error:

@@ -10,6 +10,9 @@ check the rest, and build the command. `at` is the place in the body, for error 
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
+from contextlib import suppress
+from contextvars import ContextVar
 from itertools import compress, repeat
 from operator import is_not
 from typing import TYPE_CHECKING, Any, Final, get_args
@@ -37,7 +40,7 @@ from raftkv.api.rest.keyspace.bodies import (
 )
 from raftkv.api.wire.parsing import decode_base64, lease_of, over_limit, parse_ttl_ms, quoted
 from raftkv.config.limits import Limits
-from raftkv.errors import BadRequest, BodyTooLarge
+from raftkv.errors import BadRequest, BodyTooLarge, RaftkvError
 from raftkv.kv.operations import RangeTransaction, Step, Transaction
 from raftkv.kv.operations.compare import Compare, CompareOperator, RangeCompare, RangeTarget
 from raftkv.kv.operations.operation import RangeOperation
@@ -46,6 +49,9 @@ from raftkv.kv.operations.queues import Enqueue, EnqueueDelayed
 from raftkv.kv.prefixes import prefix_end
 
 TRANSACTION_DEPTH_MAX = 8  # the limit on nested transactions
+# A decoded operation takes a hundred bytes or more, although `{},` has three. So a body with more objects
+# than this is first counted, in bounded memory.
+UNCOUNTED_OBJECTS_MAX: Final = 10_000
 
 # The range forms of the operations in `ON_KEY`.
 ON_RANGE: Final[dict[str, Any]] = {
@@ -115,6 +121,30 @@ class TransactionBody(StrictBody):
     failure: list[OperationBody] = msgspec.field(default_factory=list)
 
 
+class _TooMany(Exception):
+    """Ends the count. msgspec passes it on unchanged."""
+
+
+class _CountedStep(msgspec.Struct, gc=False):
+    """A compare or an operation. Decoding it skips its members, and takes one of `_steps_left`."""
+
+    txn: _CountedTransaction | None = None
+
+    def __post_init__(self) -> None:
+        left = _steps_left.get()
+        if not left:
+            raise _TooMany
+        _steps_left.set(left - 1)
+
+
+class _CountedTransaction(msgspec.Struct, gc=False):
+    compare: tuple[_CountedStep, ...] = ()
+    success: tuple[_CountedStep, ...] = ()
+    failure: tuple[_CountedStep, ...] = ()
+
+
+_steps_left: ContextVar[int] = ContextVar("steps_left")
+_counting_decoder = msgspec.json.Decoder(_CountedTransaction)
 _transaction_decoder = msgspec.json.Decoder(TransactionBody)
 
 _RANGE = "key, prefix, or start and end, each as text or as NAME_base64"
@@ -134,20 +164,31 @@ _ALLOWED = {
 def parse_transaction(body: bytes, limits: Limits) -> Transaction:
     """Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
     check_utf8(body, "body")
+    if len(body) > UNCOUNTED_OBJECTS_MAX and body.count(b"{") > UNCOUNTED_OBJECTS_MAX:
+        _check_count(body, limits)
     parsed = decode_json(_transaction_decoder, body, "body", _ALLOWED)
     count = _count_within_depth(parsed, depth=1)
     if count > limits.transaction_operations_max:
-        raise over_limit(
-            BodyTooLarge,
-            "body: the transaction has",
-            count,
-            limits,
-            "transaction_operations_max",
-            unit="compares and operations",
-        )
+        raise _too_many(count, limits)
     if not count:
         raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
     return _transaction(parsed, at="", limits=limits)
+
+
+def _check_count(body: bytes, limits: Limits) -> None:
+    """Raises BodyTooLarge at the first compare or operation beyond the limit. A body that is malformed before
+    that point passes, because the real decoder stops there too, with a better message."""
+    _steps_left.set(limits.transaction_operations_max)
+    try:
+        with suppress(msgspec.MsgspecError, RecursionError):
+            _counting_decoder.decode(body.removeprefix(BOM_UTF8))
+    except _TooMany:
+        raise _too_many(None, limits) from None
+
+
+def _too_many(count: int | None, limits: Limits) -> RaftkvError:
+    what, unit = "body: the transaction has", "compares and operations"
+    return over_limit(BodyTooLarge, what, count, limits, "transaction_operations_max", unit=unit)
 
 
 def _count_within_depth(body: TransactionBody, depth: int) -> int:
