@@ -20,6 +20,8 @@
                  added, removed and replaced
     endurance    tests/campaigns/endurance.py: a deployed cluster recovers from bursts of load, and its memory
                  stays flat. It runs until it can judge that, which takes about half an hour
+    memory       tests/campaigns/memory.py: full nodes in cgroups of 256 and 512 MiB, while the store and a
+                 follower are paused and nodes restart
     applications tests/applications: the manual's long-running examples recover from faults in random orders,
                  connected directly and behind each kind of proxy
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
@@ -109,6 +111,7 @@ PLATFORMS = (
     *((platform,) for platform in ("3.11", "3.12", "3.13", "3.14", "3.15", "trixie", "testing")),
     *((tool, *WITHOUT_LOCK_FILES) for tool in ("--pip", "--uv")),
 )
+MEMORY_LIMITS = (("--mib", "256"), ("--mib", "512"), ("--mib", "256", "--value-bytes", "200"))
 FORMER_NAMES = {f"compiled-{name}": name for name in ("robustness", "kubernetes", "etcd-suite")}
 WITH_SOAK_TESTS = ("-m", "soak or not soak")
 NEMESIS_MINUTES_MAX = 5.0
@@ -179,6 +182,10 @@ def nemesis(rng: random.Random, number: int, minutes_left: float) -> list[str]:
 def endurance(rng: random.Random, _number: int, minutes_left: float) -> list[str]:
     options = ["--minutes", f"{minutes_left:.1f}", "--seed", str(rng.randrange(1 << 31))]
     return [sys.executable, "-m", "tests.campaigns.endurance", *options]
+
+
+def memory(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
+    return [sys.executable, "-m", "tests.campaigns.memory", *MEMORY_LIMITS[number]]
 
 
 def applications(rng: random.Random, number: int, _minutes_left: float) -> list[str]:
@@ -299,6 +306,7 @@ def campaigns() -> list[Campaign]:
         Campaign("load", 0.05, load, modes=len(installed_kinds())),
         Campaign("nemesis", 0.15, nemesis, modes=len(NEMESES)),
         Campaign("endurance", 0.10, endurance, overrun_s=2 * 3600),
+        Campaign("memory", 0.005, memory, modes=len(MEMORY_LIMITS), is_random=False),
         Campaign("applications", 0.02, applications, modes=len(APPLICATION_ROUTES)),
         Campaign("robustness", 0.05, compiled(robustness), modes=len(ETCD_TRAFFIC)),
         Campaign("kubernetes", 0.005, compiled(suite("kubernetes")), is_random=False),

@@ -51,6 +51,7 @@ MOMENTS = [
     moment("load", "--seconds 2 --mib-per-second 1 --round-trip 60"),
     moment("nemesis", "--minutes 0.05", "namespaces"),
     moment("endurance", "--once --only writes --scale 0.01", "linux"),
+    moment("memory", "--help"),  # Filling its nodes takes a minute.
     moment("applications", "--help"),  # tests/applications/test_faults.py runs its faults.
     moment("etcd", "--collect-only"),  # Its tests build etcd first.
     moment("cluster", "-k test_a_new_idempotency_key_is_used"),
