@@ -41,9 +41,7 @@ raft = "{raft}"
 member = {_array(map(_entry, plan.members))}
 bootstrap_token_file = "/etc/raftkv/{TOKEN_HASH_FILE}"
 
-# Recommended in production: a memory limit that suits this host, and a daily restore drill.
-# The drill requires a backup store.
-# memory_bytes_max = "4GiB"
+# Recommended in production: a daily restore drill, which requires a backup store.
 # drill_interval = "24h"
 
 auth = "tokens"

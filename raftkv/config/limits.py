@@ -168,8 +168,8 @@ class Limits:
         within=(MIB, TIB),
         help="Maximum memory for the results stored under idempotency keys. Above this limit, writes "
         "with an idempotency key are rejected with 429. A token can use at most as much memory as remains "
-        "free. Keys with an idempotency_ttl have a separate budget of the same size, "
-        "above which writes are rejected with 507.",
+        "free. Keys with an idempotency_ttl have a separate budget of the same size, which the memory of "
+        "the container or host does not lower. Above it, such writes are rejected with 507.",
     )
     history_changes_max: int = _limit(
         100_000,
@@ -191,8 +191,9 @@ class Limits:
         0,
         "bytes",
         within=(0, PIB),
-        help="Memory limit for this node. Must be at least 256MiB, or 0 for no limit. The defaults of the "
-        "other memory limits are derived from this value.",
+        help="Memory limit for this node, from which the defaults of the quota and the other memory limits "
+        "are derived. Must be at least 256MiB, or 0 to use the memory of the container or host without a "
+        "quota.",
     )
     quota_bytes: int = _limit(
         0,
@@ -267,6 +268,16 @@ def within_memory(memory_bytes_max: int) -> dict[str, int]:
         return {}
     part = max(0, memory_bytes_max - PROCESS_BYTES) // 64
     return {name: share * part for name, share in MEMORY_SHARES.items()}
+
+
+def within_machine(machine_bytes: int, message_bytes_max: int) -> dict[str, int]:
+    """Like `within_memory`, for the memory of the container or host. The data may use whatever is free, so
+    there is no quota, and the minimum of available memory stays. The buffers hold at least two of the largest
+    requests or responses, which have `message_bytes_max`."""
+    shares = within_memory(max(machine_bytes, MEMORY_BYTES_LEAST))
+    del shares["quota_bytes"], shares["memory_available_bytes_min"]
+    shares["buffered_body_bytes_max"] = max(shares["buffered_body_bytes_max"], 2 * message_bytes_max)
+    return shares
 
 
 def watch_bytes_max(limits: Limits, machine_bytes: int) -> int:

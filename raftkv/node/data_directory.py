@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -84,6 +84,7 @@ class DataDirectory:
         keys: DiskKeys,
         kernel_sync: KernelSync | None,
         log_bytes_kept: int = sys.maxsize,
+        memory_available: Callable[[], int | None] = lambda: None,
         *,
         protections: ProtectionSettings | None = None,
     ) -> DataDirectory:
@@ -128,7 +129,12 @@ class DataDirectory:
                 reserve = on_failure.enter_context(closing(Reserve(open_reserve)))
                 journal = DiskWithReserve(disk, reserve.release_for_journal, reserve.reclaim)
                 opened = startup.open_state(
-                    journal, open_snapshots, keys=keys, log_bytes_kept=log_bytes_kept, check=check
+                    journal,
+                    open_snapshots,
+                    keys=keys,
+                    log_bytes_kept=log_bytes_kept,
+                    memory_available=memory_available,
+                    check=check,
                 )
                 on_failure.callback(opened.wal.close)
                 opened = _install_restore(path, stored, opened, opened.membership, keys)

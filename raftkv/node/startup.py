@@ -46,6 +46,10 @@ from raftkv.storage.snapshot.store import write_snapshot
 
 log = logging.getLogger("raftkv.snapshot")
 
+# The entries that stay in memory may take this share of what is available. They are yet to be applied, and
+# tiny keys take several times more memory in the state than in the log.
+AVAILABLE_SHARE_DIVISOR = 4
+
 # Receives the disk's memberships and its last log index, and raises to refuse the start. The first membership
 # is the oldest, and is committed.
 Check = Callable[[Sequence[Membership], int], None]
@@ -62,17 +66,18 @@ def open_state(
     *,
     keys: DiskKeys = NOT_ENCRYPTED,
     log_bytes_kept: int = sys.maxsize,
+    memory_available: Callable[[], int | None] = lambda: None,
     check: Check = lambda *_: None,
 ) -> InitialState:
     """Recovers the journal and loads the latest snapshot.
 
     `open_store` is called only once the journal is locked, because another process could be writing a
-    snapshot there until then. `keys` decrypt the journal. If the log is longer than `log_bytes_kept`,
-    its older part is applied and becomes a new snapshot.
+    snapshot there until then. `keys` decrypt the journal. If the log is longer than `log_bytes_kept`, or
+    than `memory_available()` allows, its older part is applied and becomes a new snapshot.
 
     Raises JournalDamaged, JournalLocked, JournalFailed, SnapshotDamaged, ReleaseTooOld or ConfigError.
     """
-    checkpoint = _Checkpoint(open_store, log_bytes_kept, disk.directory, check)
+    checkpoint = _Checkpoint(open_store, log_bytes_kept, disk.directory, check, memory_available)
     wal = open_wal(disk, keys, checkpoint)
     try:
         store, snapshot, machine = checkpoint.store, checkpoint.snapshot, checkpoint.load()
@@ -200,8 +205,10 @@ class _Checkpoint:
         bytes_kept: int,
         journal_directory: str,
         check: Check = lambda *_: None,
+        memory_available: Callable[[], int | None] = lambda: None,
     ) -> None:
         self._check = check
+        self._memory_available = memory_available
         self.bytes_kept = bytes_kept
         self._open_store = open_store
         self._journal_directory = journal_directory
@@ -230,11 +237,22 @@ class _Checkpoint:
             self._machine = Machine() if self.snapshot is None else load_machine(self.store, self.snapshot.id)
         return self._machine
 
-    def apply(self, entries: Sequence[LogEntry]) -> None:
-        """Applies the committed entries that the snapshot lacks. Raises JournalDamaged or ReleaseTooOld."""
+    def _load_supported(self) -> Machine:
+        """Like `load`, but raises ReleaseTooOld for a snapshot that needs a newer release."""
         if self.snapshot is not None:
             protocol.check_level(self.snapshot.membership, self._journal_directory)
-        machine = self.load()
+        return self.load()
+
+    def fit_into_memory(self) -> None:
+        """Lowers `bytes_kept` to what fits beside the state. A node that was short of memory ran with only a
+        small part of its journal in memory, and so must start with no more."""
+        self._load_supported()
+        if (available := self._memory_available()) is not None:
+            self.bytes_kept = min(self.bytes_kept, available // AVAILABLE_SHARE_DIVISOR)
+
+    def apply(self, entries: Sequence[LogEntry]) -> None:
+        """Applies the committed entries that the snapshot lacks. Raises JournalDamaged or ReleaseTooOld."""
+        machine = self._load_supported()
         for payload, index, term in entries:
             if index > machine.applied_index:
                 self._check_no_gap(machine, index, payload)

@@ -1,13 +1,14 @@
 """The background job that measures disk and memory, and passes the result to those who act on it.
 
 `Capacity` rejects writes that add data while either is low. `HistoryTrim` compacts the revision history to
-free disk space, and `OutcomeExpiry` deletes the expired results of idempotency keys. The snapshot writer is
-told when memory is tight. The job runs ten times as often while a limit is near.
+free disk space or memory, and `OutcomeExpiry` deletes the expired results of idempotency keys. Compaction is
+told when memory runs short. The job runs ten times as often while a limit is near.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -16,19 +17,24 @@ from raftkv.config.load import Config
 from raftkv.node.raft_node import RaftNode
 from raftkv.raft.disk_space.history_trim import HistoryTrim
 from raftkv.raft.disk_space.space import DiskSpace
+from raftkv.raft.engine import Engine
 from raftkv.raft.health.records import voter_with_least_memory
+from raftkv.raft.messages import ExhaustedBy
 from raftkv.service import resources
 from raftkv.service.capacity import is_dispensable, memory_of
+from raftkv.service.exhaustion import TRIM_DELAY_S, Exhaustion
 from raftkv.service.kv_service import KVService
 from raftkv.service.resources import Reading
 
 CAPACITY_POLL_S: Final = 1.0
 # One second of bulk writes can take 20 MB, which is all the memory that a small node keeps free.
 TIGHT_POLL_S: Final = 0.1
+SNAPSHOT_POLL_S: Final = 0.02  # While memory is short and a snapshot is running, every update takes memory.
 # With tiny keys, memory fills up long before the data quota is reached. A full node still accepts overwrites
 # and deletes, whose old records stay in the history and in a running snapshot, so this much of
 # `--memory-bytes-max` is reserved for each key.
 RESERVED_BYTES_PER_KEY: Final = 16
+HISTORY_BYTES_KEPT: Final = 4 << 20  # A trim for memory leaves this much, so that watches can keep up.
 
 
 class CapacityCheck:
@@ -45,6 +51,8 @@ class CapacityCheck:
         self._state_bytes = 0  # the size of the data at the latest reading
         self._read_at = (0, 0)  # the journal's position and the applied index at the last `read_followers`
         self._history_trim = HistoryTrim(service.writes.write_own)
+        self._trim_for_memory = HistoryTrim(service.writes.write_own)
+        self.exhaustion = Exhaustion(config.limits.memory_available_bytes_min)
 
     async def run(self) -> float:
         """Returns the seconds until the next check. A hung disk blocks only an executor thread."""
@@ -60,10 +68,44 @@ class CapacityCheck:
                 spare_bytes=space.usage().spare_history_bytes,
             )
         service.outcome_expiry.check(self._raft.log_time_ms())
-        if self._raft.engine is not None:
-            self._raft.engine.compaction.note_memory(is_tight=capacity.memory_is_tight)
+        if (engine := self._raft.engine) is not None:
+            self._reclaim_memory(engine)
+            if capacity.memory_is_short and engine.compaction.running:
+                return SNAPSHOT_POLL_S
         is_tight = capacity.memory_is_tight or capacity.disks.are_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
+
+    def _reclaim_memory(self, engine: Engine) -> None:
+        """Shortens the log in memory and, as a last resort, the history."""
+        service, capacity, exhaustion = self._service, self._service.capacity, self.exhaustion
+        now, cause_before = capacity.reading.taken_at, exhaustion.cause
+        exhaustion.update(
+            now, capacity.reading.memory_until_killed, is_taking_snapshot=engine.compaction.running
+        )
+        if exhaustion.cause != cause_before:
+            engine.health.report_soon()
+        engine.compaction.note_memory(
+            is_tight=capacity.memory_is_tight,
+            is_short=capacity.memory_is_short,
+            is_exhausted=bool(exhaustion.cause),
+        )
+        needs_trim = "state" in self._read_exhausted(engine).values()
+        spare_bytes = max(0, service.machine.open_history.bytes_kept - HISTORY_BYTES_KEPT)
+        self._trim_for_memory.check(
+            now,
+            service.machine,
+            leads=service.leads,
+            delay_s=TRIM_DELAY_S if needs_trim else math.inf,
+            spare_bytes=spare_bytes if needs_trim else 0,
+        )
+
+    def _read_exhausted(self, engine: Engine) -> dict[str, ExhaustedBy]:
+        """Tells `Capacity` whose memory is exhausted, and returns the cause for each."""
+        members = engine.health.exhausted_voters() if engine.core.is_leader else {}
+        if self.exhaustion.cause:
+            members[engine.name] = self.exhaustion.cause
+        self._service.capacity.read_exhausted(members)
+        return members
 
     async def _measure(self, space: DiskSpace | None) -> None:
         """Gives `Capacity` a new reading. `space` is None until the node has joined a cluster."""
@@ -80,6 +122,7 @@ class CapacityCheck:
             memory_resident=host.memory_resident,
             memory_bytes_max=self._memory_bytes_max,
             memory_crowded_out=host.memory_crowded_out,
+            memory_until_killed=host.memory_until_killed,
             memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys if self._memory_bytes_max else 0,
             taken_at=asyncio.get_running_loop().time(),
         )
@@ -126,6 +169,7 @@ class CapacityCheck:
         followers = [each for each in records if each.name != engine.name]
         self._read_majority()
         capacity.read_voter(voter_with_least_memory(followers), machine.bytes)
+        self._read_exhausted(engine)
         self._service.writes.keys.read_followers(followers)
         if self._measured_space is None:
             return

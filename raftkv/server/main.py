@@ -33,6 +33,7 @@ from raftkv.server.replace_lost import replace_if_lost
 from raftkv.server.systemd import exit_code_for_retry, host_is_booting, notify
 from raftkv.server.wiring import secrets_of
 from raftkv.service import resources
+from raftkv.service.capacity import SHORT_FACTOR
 from raftkv.system.build import SameVersionImports
 from raftkv.system.etcd_directory import reject_unrestored
 
@@ -90,7 +91,8 @@ def _memory_is_low(config: Config, *, only_own: bool = False) -> bool:
     reading = resources.read(config.data_dir, memory_bytes_max=limits.memory_bytes_max)
     # With `only_own`, memory that other processes have taken counts as available.
     available, used_by_others = reading.memory_available, reading.memory_crowded_out if only_own else 0
-    return available is not None and available + used_by_others < 2 * limits.memory_available_bytes_min
+    short_bytes = SHORT_FACTOR * limits.memory_available_bytes_min
+    return available is not None and available + used_by_others < short_bytes
 
 
 async def serve(config: Config) -> int:

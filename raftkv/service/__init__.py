@@ -18,6 +18,7 @@ Handlers read the state machine directly once the read barrier has found it fres
     lock_list.py      finds the locks under a prefix
     queue_waiters.py  wakes one waiting worker for each job that is ready
     capacity.py       rejects writes that add data while the quota, the memory or a disk is short
+    exhaustion.py     decides when memory is so low that updates must wait too
     resources.py      measures free memory and disk space
     stored_values.py  enables and disables tiered storage, and runs its background jobs
     reservations.py   reserves objects in the backup store for uploads

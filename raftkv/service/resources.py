@@ -29,21 +29,28 @@ class Reading(DiskReading):
     memory_reserved: int = 0  # memory that must stay available in addition to the minimum
     # How much more would be free if other programs used at most half of the memory.
     memory_crowded_out: int = 0
+    # The node's own memory without regard to `memory_bytes_max`, which the kernel does not enforce.
+    memory_until_killed: int | None = None
 
 
 def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -> Reading:
     """`memory_bytes_max` limits this process's memory; 0 means no limit."""
     pools, resident = memory_pools(root), memory_resident(root)
+    until_killed = _own_bytes(pools, resident)
     if memory_bytes_max and resident is not None:
         pools.append(MemoryPool(memory_bytes_max, max(0, memory_bytes_max - resident)))
     available = min((pool.available for pool in pools), default=None)
-    own = min((max(pool.available, pool.size // 2 - (resident or 0)) for pool in pools), default=0)
     return Reading(
         disk_free(data_dir),
         memory_available=available,
         memory_resident=resident,
-        memory_crowded_out=own - (available or 0),
+        memory_crowded_out=(_own_bytes(pools, resident) or 0) - (available or 0),
+        memory_until_killed=until_killed,
     )
+
+
+def _own_bytes(pools: list[MemoryPool], resident: int | None) -> int | None:
+    return min((max(pool.available, pool.size // 2 - (resident or 0)) for pool in pools), default=None)
 
 
 def disk_free(path: Path) -> int | None:

@@ -129,10 +129,10 @@ def test_the_recommended_settings_work_once_uncommented() -> None:
     run("init", "--dir", "prod", "--snapshots", "file:///mnt/backup", "kv1")
     file = Path("prod/kv1/raftkv.toml").absolute()
     text = file.read_text().replace("/etc/raftkv", str(file.parent))
-    assert tomllib.loads(text).keys().isdisjoint({"memory_bytes_max", "drill_interval"})
+    assert "drill_interval" not in tomllib.loads(text)
     file.write_text(re.sub(r"(?m)^# (\w+ = )", r"\1", text))
     config = load({}, {}, config_file=file)
-    assert (config.limits.memory_bytes_max, config.drill_interval) == (4 << 30, 24 * 3600)
+    assert config.drill_interval == 24 * 3600
 
 
 def test_renewal_replaces_only_the_certificates() -> None:

@@ -154,6 +154,16 @@ class History(Bounds):
             evicted = _last_evicted(self._segments, self.window, self._count, self._bytes, log_time_ms)
             if evicted is not None and evicted > self.floor:
                 self.raise_floor(evicted)
+        self._drop_compacted(intervals)
+
+    def give_up(self, revision: int, intervals: Sequence[Key]) -> None:
+        """Compacts everything up to the current `revision` on this node alone, and leaves the state hash as
+        it is. Call it between entries, and only on a state that a snapshot is about to replace."""
+        if self.window is not None:
+            self._store_floor(revision)
+            self._drop_compacted(intervals)
+
+    def _drop_compacted(self, intervals: Sequence[Key]) -> None:
         if self._dropped_to < self.floor:
             if self.isolates:
                 self._summarize(intervals)

@@ -1,4 +1,5 @@
 """Compacts the revision history while a disk is short of space. `stages.trim_delay_s` decides when.
+Exhausted memory causes a trim too (`service/exhaustion.py`).
 
 A value that was deleted or replaced stays in the history, and so in every snapshot. Without this, deleting
 keys would free no space until the history's own limits drop them, which for etcd clients may be never.
@@ -38,7 +39,7 @@ class HistoryTrim:
         self._short_since = math.inf
 
     def check(self, now: float, machine: Machine, *, leads: bool, delay_s: float, spare_bytes: int) -> None:
-        """Call it after each measurement of the disk. A trim begins once the shortage has lasted for
+        """Call it after each measurement. A trim begins once the shortage has lasted for
         `delay_s`, which is infinite if no trim is needed. `spare_bytes` is how much of the history may be
         dropped. During a trim, each call drops about half of the history."""
         self._short_since = math.inf if delay_s == math.inf else min(self._short_since, now)

@@ -18,6 +18,7 @@ from typing import Final, Literal, get_args
 import msgspec
 
 from raftkv.backup.status import as_setting
+from raftkv.raft.messages import ExhaustedBy
 
 # In order of how much each harms a leader, the worst first.
 Reason = Literal[
@@ -66,7 +67,8 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     # `records.MemberRecord`.
     data_bytes_max: int | None = None
     idempotency_bytes_max: int | None = None
-    history_bytes_max: int | None = None  # what its memory limit leaves for the history, if it has a limit
+    history_bytes_max: int | None = None  # what its memory leaves for the history
+    exhausted_by: ExhaustedBy = ""
     not_ready: str = ""
     alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
     settings: dict[str, str] = {}

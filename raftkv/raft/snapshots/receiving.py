@@ -259,7 +259,10 @@ class CatchUp:
             else:
                 self._owner.handle(partial(self._loaded_after_discard, fetch, result))
 
-        self._applier.discard_state(lambda: self._ports.run("snapshot", partial(self._load, fetch), done))
+        self._applier.discard_state(
+            lambda: self._ports.run("snapshot", partial(self._load, fetch), done),
+            with_history=self._compaction.memory_is_short,
+        )
 
     def _load(self, fetch: _Fetch) -> Machine:
         return load_machine(self._store, fetch.manifest.id)

@@ -6,7 +6,9 @@ An entry leaves in three steps. It is *released* once this member no longer need
 
 Entries are released after each snapshot, which `compaction.py` takes. A large state has rare snapshots, so
 they are also released in between. The journal is then longer than the log in memory, and is read from disk
-for a follower that lacks it (`sending.py`), and at a restart (`node/startup.py`).
+for a follower that lacks it (`sending.py`), and at a restart (`node/startup.py`). While
+memory is short, the same happens with far lower limits. The backup reads only from memory, so it then gets a
+snapshot in place of the entries that it lacks.
 
 A restart begins from the latest snapshot, which is never deleted. An older one stays while a follower fetches
 it, or else a leader that takes snapshots quickly would never let a slow transfer finish.
@@ -16,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -62,6 +64,16 @@ class CompactionLimits:
     def log_bytes_kept(self) -> int:
         return self.log_bytes_max // KEPT_SHARE_DIVISOR
 
+    @cached_property
+    def when_memory_is_short(self) -> CompactionLimits:
+        """The backlog still has room for several uploads to a working store."""
+        return replace(
+            self,
+            log_entries_max=min(self.log_entries_max, 20_000),
+            log_bytes_max=min(self.log_bytes_max, 4 << 20),
+            backlog_bytes_max=min(self.backlog_bytes_max, 10 << 20),
+        )
+
     def are_reached(self, growth: LogSize, factor: float) -> bool:
         """Whether `growth` reaches `factor` times either limit, less the tenth that stays in memory."""
         entries_max = self.log_entries_max - self.log_entries_kept
@@ -94,12 +106,21 @@ class LogTrimmer:
         self._core = core
         self._wal = wal
         self._snapshots = snapshots
-        self._limits = limits
+        self._usual_limits = self._limits = limits
         self._hooks = hooks
         self._released_index = 0  # The entries before it are released. It never decreases.
         self._trimmed_index = 0  # how far the log was applied and durable when `trim_memory` last acted
         self._next_drop_at = -math.inf
         self._cached_snapshot_end: LogPoint | None = None  # None until `snapshot_end` looks it up
+
+    @property
+    def saves_memory(self) -> bool:
+        return self._limits is not self._usual_limits
+
+    def note_memory(self, *, is_short: bool) -> None:
+        if is_short != self.saves_memory:
+            self._limits = self._usual_limits.when_memory_is_short if is_short else self._usual_limits
+            self._next_drop_at = -math.inf
 
     def point_at(self, index: int) -> LogPoint:
         """Returns the end of the entry in memory that is closest to `index`."""

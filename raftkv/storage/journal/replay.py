@@ -40,12 +40,16 @@ from raftkv.storage.journal.segment_header import SegmentHeader
 
 _ENTRY_OVERHEAD_BYTES = 128  # the memory that an entry takes beyond its payload
 _SLACK_DIVISOR = 8  # Eviction waits until the limit is exceeded by an eighth, so that it works in batches.
+FIT_INTERVAL_BYTES = 4 << 20  # Memory is not measured for each frame, of which there may be millions.
 
 
 class Overflow(Protocol):
     """Consumes the start of a log that is too long to hold in memory. About `bytes_kept` of its end stay."""
 
     bytes_kept: int
+
+    def fit_into_memory(self) -> None:
+        """May lower `bytes_kept`. It is called whenever another `FIT_INTERVAL_BYTES` of entries were read."""
 
     def apply(self, entries: Sequence[LogEntry]) -> None:
         """Receives consecutive committed entries. The last one stays, as the first entry of the log."""
@@ -67,6 +71,7 @@ class Replay:
         self.commit_index = 0  # The last recorded commit index, which is only a hint.
         self.entries: list[LogEntry] = []
         self._held_bytes = 0  # the `_size` of all `entries`
+        self._bytes_since_fit = 0  # the `_size` of those that were read since `Overflow.fit_into_memory`
         self._base: LogEntry | None = None  # the log's first entry; None: the log is empty
         # While there is a base, its index <= _present_from <= _held_from <= _next_index.
         self._present_from = 0  # the first entry of the log that was read
@@ -127,6 +132,9 @@ class Replay:
 
     def evict(self, overflow: Overflow) -> None:
         """Hands the oldest committed entries to `overflow` if too many are held. Call it between frames."""
+        if self._bytes_since_fit >= FIT_INTERVAL_BYTES:
+            self._bytes_since_fit = 0
+            overflow.fit_into_memory()
         if self._held_bytes <= overflow.bytes_kept + overflow.bytes_kept // _SLACK_DIVISOR:
             return
         # The last entry that is handed over stays as the first of the log, so it must be committed too.
@@ -170,7 +178,9 @@ class Replay:
         if term < last_term:
             raise Unreadable(f"entry {index} has term {term}, the one before it {last_term}")
         self.entries.append((payload, index, term))
-        self._held_bytes += _size(self.entries[-1])
+        size = _size(self.entries[-1])
+        self._held_bytes += size
+        self._bytes_since_fit += size
         self._next_index += 1
 
     def _truncate(self, index: int) -> None:

@@ -84,6 +84,7 @@ PARTS = {
         "config",
         "errors",
         "node.peers.identity",
+        "service.resources",
         "server.node",
         "server.replace_lost",
         "system",

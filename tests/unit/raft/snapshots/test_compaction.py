@@ -326,3 +326,14 @@ def test_a_member_starts_from_its_latest_snapshot_and_looks_for_older_ones(caplo
     snapshots.retain(1, headroom_bytes=1)
     solo.settle()
     assert not snapshots.may_have_older
+
+
+@pytest.mark.parametrize("is_short", [False, True])
+def test_the_backlog_gives_way_only_while_memory_is_short(is_short: bool) -> None:
+    solo = Solo()
+    set_hooks(solo.engine, archived=lambda: 1)
+    solo.write(20, size=1 << 20)
+    solo.snapshots.note_memory(is_tight=True, is_short=is_short)
+    solo.tick()
+    assert solo.wal.bytes_after(solo.core.first_index) >> 20 == (9 if is_short else 20)
+    assert solo.wal.memory.readable_index == 1, "followers still get the entries from the disk"

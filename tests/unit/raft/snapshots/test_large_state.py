@@ -166,6 +166,44 @@ def test_the_old_state_is_freed_before_the_new_one_is_loaded(monkeypatch: pytest
     assert lagging.engine.machine.get(b"000").value == VALUE.upper()
 
 
+@pytest.mark.parametrize("is_short", [False, True])
+def test_the_old_history_is_freed_too_only_if_memory_is_short(monkeypatch, is_short: bool) -> None:
+    trio, leader, lagging = lagging_follower()
+    old, load_machine, found = lagging.engine.machine, receiving.load_machine, []
+    state_hash = old.state_hash
+
+    def load(*arguments):
+        found.append((old.history.count, old.history.position_for(50, [(b"", None)]), old.state_hash))
+        return load_machine(*arguments)
+
+    monkeypatch.setattr(receiving, "DISCARD_FIRST_BYTES", 0)
+    monkeypatch.setattr(receiving, "load_machine", load)
+    lagging.engine.compaction.note_memory(is_tight=True, is_short=is_short)
+    trio.reconnect()
+    trio.wait(2)
+
+    assert found == [(0, None, state_hash) if is_short else (100, 50, state_hash)]
+    assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
+
+
+@pytest.mark.parametrize("is_exhausted", [False, True])
+def test_catching_up_waits_for_a_snapshot_only_if_memory_is_exhausted(monkeypatch, is_exhausted) -> None:
+    monkeypatch.setattr(flow_control, "LAN_BYTES_MAX", 3_000)
+    trio, leader, lagging = lagging_follower(snapshot=False)
+    monkeypatch.setattr(sending, "APPEND_BYTES_MAX", 1)
+    monkeypatch.setattr("raftkv.raft.core.follower.UNAPPLIED_BYTES_MAX", 3_000)
+    lagging.held_lanes = {"snapshot"}
+    lagging.engine.compaction.start_if_useful()
+    lagging.engine.compaction.note_memory(is_tight=True, is_exhausted=is_exhausted)
+    trio.reconnect()
+    trio.wait(2)
+    assert (lagging.engine.core.last_index < leader.engine.core.last_index) == is_exhausted
+    lagging.held_lanes = set()
+    trio.wait(2)
+
+    assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
+
+
 def test_a_complete_transfer_is_not_abandoned_while_it_waits_for_a_local_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -242,6 +280,17 @@ def test_a_restart_keeps_only_the_tail_of_a_long_journal_in_memory() -> None:
 
     assert_complete(opened)
     assert 5 <= len(opened.wal) <= 7
+
+
+@pytest.mark.parametrize(("available", "kept"), [(None, [50]), (1 << 20, [50]), (20_000, [5, 6, 7])])
+def test_a_restart_keeps_only_as_much_of_the_journal_as_fits(monkeypatch, available, kept) -> None:
+    monkeypatch.setattr("raftkv.storage.journal.replay.FIT_INTERVAL_BYTES", 3_000)
+    journal, snapshots = long_journal()
+    opened = open_state(journal, lambda: DirectoryStore(snapshots), memory_available=lambda: available)
+
+    assert len(opened.wal) in kept
+    if opened.snapshot is not None:
+        assert_complete(opened)
 
 
 def test_a_restart_applies_nothing_that_is_not_known_to_be_committed() -> None:
