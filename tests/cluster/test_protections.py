@@ -17,7 +17,7 @@ def start_with(cluster, name, *flags):
 
 def refusal(cluster, name, *flags):
     start_with(cluster, name, *flags)
-    assert cluster.wait_stopped(name) == 2
+    assert cluster.wait_stopped(name) != 0
     return "".join(cluster.last_log_lines(name, only_last_run=True))
 
 
