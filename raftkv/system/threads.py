@@ -43,6 +43,12 @@ def start_real_thread(work: Callable[[], None]) -> None:
     sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(work, ())
 
 
+def end_real_thread() -> None:
+    """Frees the hub of a thread from `start_real_thread`, which must call this as it ends. gevent keeps the
+    hub's descriptors open otherwise (gevent issue 1601)."""
+    import_module("gevent").get_hub().destroy(destroy_loop=True)
+
+
 class Wakeup:
     """An event that its creator waits for, and that any thread may set.
 

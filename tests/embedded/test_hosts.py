@@ -197,6 +197,24 @@ def test_under_gevent_clients_work_and_a_node_refuses(raftkv_node, tmp_path: Pat
     assert "can't run under gevent" in node
 
 
+GEVENT_CLIENTS = """
+from gevent import monkey; monkey.patch_all()
+import os, sys
+from raftkv.client import SyncClient
+
+for _ in range(4):
+    with SyncClient(sys.argv[1]) as client, client.lock("job"):
+        client.incr("count")
+    print(len(os.listdir("/dev/fd")))
+"""
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_under_gevent_a_closed_client_leaves_no_descriptor(raftkv_node, host: str) -> None:
+    counts = run("-c", GEVENT_CLIENTS, raftkv_node.url.replace("127.0.0.1", host)).split()
+    assert counts == [counts[0]] * 4
+
+
 LOOPS = """
 import asyncio, gc, os, sys
 from raftkv.client import Client

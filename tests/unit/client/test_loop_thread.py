@@ -199,6 +199,7 @@ def test_a_loop_that_cannot_be_created_fails_the_call(monkeypatch: pytest.Monkey
 
 def test_under_gevent_the_loop_gets_a_real_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop_thread, "threads_are_greenlets", lambda: True)
+    monkeypatch.setattr(loop_thread, "end_real_thread", lambda: None)
     monkeypatch.setattr(
         loop_thread, "start_real_thread", lambda run: threading.Thread(target=run, name="real").start()
     )
