@@ -75,6 +75,33 @@ async def test_events_have_the_revision_as_their_id(http: Http, name: str) -> No
         assert json.loads(data.removeprefix("data: "))["revision"] == revision
 
 
+@pytest.mark.parametrize("position", [None, "7"])
+async def test_an_event_source_gets_a_temporary_error_as_an_event(node: Node, position: str | None) -> None:
+    """It would never reconnect after an error status."""
+    node.consensus.follow(None, None)
+    headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": position} if position else {})
+    reply = await node.http("GET", "/v1/watch?key=k", None, headers)
+    assert (reply.status, reply.headers["content-type"]) == (200, "text/event-stream")
+    *ids, event, data = reply.body.decode().removesuffix("\n\n").split("\n")
+    assert (ids, event) == (["id: 7"] if position else [], "event: no_leader")
+    assert json.loads(data.removeprefix("data: "))["code"] == "no_leader"
+
+
+@pytest.mark.parametrize(
+    ("target", "accept", "status"),
+    [
+        ("/v1/watch?key=k", "*/*", 503),
+        ("/v1/watch?key=k", "application/x-ndjson", 503),
+        ("/v1/watch?key=k", "text/event-stream,application/problem+json", 503),
+        ("/v1/kv/k", "text/event-stream", 503),
+        ("/v1/watch?key=k&after=x", "text/event-stream", 400),
+    ],
+)
+async def test_other_clients_and_lasting_errors_keep_their_status(node: Node, target, accept, status) -> None:
+    node.consensus.follow(None, None)
+    assert (await node.http("GET", target, None, {"Accept": accept})).status == status
+
+
 @pytest.mark.parametrize("resume", ["after", "Last-Event-ID"])
 async def test_a_watch_resumes_after_a_revision(http: Http, name: str, resume: str) -> None:
     revisions = [await put(http, f"{name}/{n}", str(n)) for n in range(5)]

@@ -78,11 +78,12 @@ from raftkv.api.pipeline.scheduler import Scheduler
 from raftkv.api.pipeline.telemetry.causes import Causes
 from raftkv.api.pipeline.telemetry.request_log import CompletedRequest, RequestLog, Spans
 from raftkv.api.pipeline.telemetry.trace import trace_context
+from raftkv.api.wire.conditions import REVISION
 from raftkv.api.wire.content import INTEGRITY_HEADERS, BodyClaims
 from raftkv.api.wire.origins import PREFLIGHT
 from raftkv.api.wire.parsing import origin_form, parse_timeout, split_target
 from raftkv.api.wire.problems import PROBLEM, problem, problem_headers
-from raftkv.api.wire.responses import JSON, Response, encode_json
+from raftkv.api.wire.responses import EVENTS, JSON, Response, encode_json
 from raftkv.backup.tiered.cache import Read, Values, when_read
 from raftkv.backup.tiered.resolver import filled, has_offloaded_value
 from raftkv.config.limits import Limits
@@ -193,6 +194,9 @@ class Pipeline(RequestPipeline):
             raise
         except Exception as error:  # noqa: BLE001  # top-level handler: always send a response
             response = error_response(request, error)
+            if isinstance(error, RaftkvError) and error.retryable and _is_event_source(request):
+                audit_request(request, response.status)
+                return _as_event(request, error, response)
         audit_request(request, response.head.status if isinstance(response, Streamed) else response.status)
         if request.endpoint.render is not None and isinstance(response, Response):
             return request.endpoint.render(request, response)
@@ -554,6 +558,23 @@ def error_response(request: Request, error: Exception) -> Response:
     body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)
     close = isinstance(error, Draining)
     return Response(body.status, encode_json(body), PROBLEM, problem_headers(error), close=close)
+
+
+def _is_event_source(request: Request) -> bool:
+    route = request.endpoint.route
+    is_watch = route is not None and EVENTS in route.produces and request.method == "GET"
+    return is_watch and request.headers.get("Accept") == EVENTS
+
+
+def _as_event(request: Request, error: RaftkvError, response: Response) -> Response:
+    """Turns an error response into a stream of one event. An `EventSource` reconnects when a stream ends, but
+    gives up for good on any status but 200 (HTML standard, "Server-sent events").
+
+    The event repeats the client's position, because by that standard, one without an id resets it."""
+    position = request.headers.get("Last-Event-ID", "")
+    event_id = f"id: {position}\n" if REVISION.fullmatch(position) else ""
+    body = f"{event_id}event: {error.code}\ndata: ".encode() + response.body + b"\n\n"
+    return Response(200, body, EVENTS, close=response.close)
 
 
 async def _scheduled_lookup(request: Request, plan: Lookup) -> Response | Steps:
