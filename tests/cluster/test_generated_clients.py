@@ -28,6 +28,7 @@ error 412 precondition_failed
 transaction 2 646f6e65
 error 409 lock_held
 released
+changed 3132
 error 404 key_not_found
 """
 

@@ -42,7 +42,8 @@ def test_every_route_is_documented_with_its_parameters_and_responses(route: Rout
     operation = DOCUMENT["paths"][route.template][route.method.lower()]
     assert {parameter.name for parameter in route.parameters} <= names(operation, "query")
     assert set(route.headers) <= names(operation, "header")
-    assert ("requestBody" in operation) == (route.body is not None)
+    has_body = route.body is not None and operation["operationId"] != "change_key"
+    assert operation.get("requestBody", {}).get("required") == (has_body or None), "Go can't omit a body"
     statuses = {str(status) for status in route.responses} | {
         str(STATUS_BY_CODE[code].status) for code in codes_of(route)
     }

@@ -33,11 +33,14 @@ func main() {
 	api, ctx, text := client.NewAPIClient(configuration).DefaultAPI, context.Background(), client.PtrString
 
 	// The generator represents bytes as files.
-	put := func(key, value string) client.ApiPutKeyRequest {
+	fileOf := func(value string) *os.File {
 		check(os.WriteFile("value", []byte(value), 0o600))
 		file, err := os.Open("value")
 		check(err)
-		return api.PutKey(ctx, key).Body(file)
+		return file
+	}
+	put := func(key, value string) client.ApiPutKeyRequest {
+		return api.PutKey(ctx, key).Body(fileOf(value))
 	}
 	get := func(key string) string {
 		file := must(api.GetKey(ctx, key).Execute())
@@ -77,5 +80,9 @@ func main() {
 	if must(api.ReleaseLock(ctx, "jobs/nightly").Token(lock.Token).Execute()).Released {
 		fmt.Println("released")
 	}
+	must(api.ChangeKey(ctx, "visits").Op("incr").Execute())
+	must(api.ChangeKey(ctx, "visits").Op("touch").Ttl("1h").Execute())
+	must(api.ChangeKeyByQuery(ctx).Key("visits").Op("append").Body(fileOf("2")).Execute())
+	fmt.Println("changed", get("visits"))
 	report(api.GetKey(ctx, "missing").Execute())
 }

@@ -45,6 +45,10 @@ async function main() {
   const { token } = await api.takeLock({ name, lockBody: { ttl: "10m" } });
   await api.takeLock({ name, lockBody: {} }).catch(report);
   if ((await api.releaseLock({ name, token })).released) console.log("released");
+  await api.changeKey({ key: "visits", op: "incr" });
+  await api.changeKey({ key: "visits", op: "touch", ttl: "1h" });
+  await api.changeKeyByQuery({ key: "visits", op: "append", body: new Blob(["2"]) });
+  console.log("changed", await get("visits"));
   await api.getKey({ key: "missing" }).catch(report);
 }
 

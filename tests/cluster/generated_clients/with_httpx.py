@@ -4,7 +4,16 @@ import os
 from io import BytesIO
 
 from client import Client, models
-from client.api.default import get_key, list_keys, put_key, release_lock, take_lock, transact
+from client.api.default import (
+    change_key,
+    change_key_by_query,
+    get_key,
+    list_keys,
+    put_key,
+    release_lock,
+    take_lock,
+    transact,
+)
 from client.types import File
 
 client = Client(os.environ["URL"])
@@ -46,4 +55,9 @@ lock = take_lock.sync("jobs/nightly", client=client, body=models.LockBody(ttl="1
 report(take_lock.sync("jobs/nightly", client=client, body=models.LockBody()))
 if release_lock.sync("jobs/nightly", client=client, token=lock.token).released:
     print("released")
+change_key.sync("visits", client=client, op=models.ChangeKeyOp.INCR)
+change_key.sync("visits", client=client, op=models.ChangeKeyOp.TOUCH, ttl="1h")
+append = models.ChangeKeyByQueryOp.APPEND
+change_key_by_query.sync(client=client, key="visits", op=append, body=File(BytesIO(b"2")))
+print("changed", get("visits"))
 report(get_key.sync("missing", client=client))

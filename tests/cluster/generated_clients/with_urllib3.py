@@ -38,4 +38,8 @@ lock = api.take_lock("jobs/nightly", client.LockBody(ttl=client.LockBodyTtl("10m
 report(api.take_lock, "jobs/nightly", client.LockBody())
 if api.release_lock("jobs/nightly", token=lock.token).released:
     print("released")
+api.change_key("visits", op="incr")
+api.change_key("visits", op="touch", ttl="1h")
+api.change_key_by_query(b"2", key="visits", op="append")
+print("changed", api.get_key("visits").hex())
 report(api.get_key, "missing")

@@ -124,7 +124,11 @@ def _operation(route: Route, operation_id: str) -> Json:
     }
     if route.access == "open":
         spec["security"] = []  # overrides the document's, which asks for a token
-    if route.body is not None:
+    # A generated Go client can't omit a binary body, even an optional one. So of the two addresses of
+    # `change_key`, one is described without a body and the other with one. A node accepts both at either.
+    if operation_id == "change_key":
+        spec["summary"] = "Increment a value or set its TTL. To append, send the data as the body"
+    elif route.body is not None:
         spec["requestBody"] = _request_body(route, route.body)
     return spec
 
@@ -138,10 +142,7 @@ def _request_body(route: Route, media_type: str) -> Json:
         elif media_type == NDJSON:  # JSON Schema has no lines, so `x-line` says what each line is
             content["schema"] = {**TEXT, "contentMediaType": NDJSON}
             content["x-line"] = REQUEST_SCHEMAS[route.name]
-    return {
-        "required": route.name != "change_key",  # some of its operations take no value
-        "content": dict.fromkeys(_media_types(media_type), content),
-    }
+    return {"required": True, "content": dict.fromkeys(_media_types(media_type), content)}
 
 
 def _media_types(*kinds: str) -> tuple[str, ...]:
