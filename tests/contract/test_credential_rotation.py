@@ -189,7 +189,9 @@ async def serving(certificates: Certificates) -> AsyncIterator[str]:
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}")
+        writer.write(
+            b"HTTP/1.1 200 OK\r\nRaftkv-Served-By: n1\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}"
+        )
         writer.transport.abort()
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

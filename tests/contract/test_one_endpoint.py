@@ -21,7 +21,7 @@ from h2.events import PingReceived, ResponseReceived
 from cluster.certificate_authority import LOCAL_HOSTS, make_all
 from raftkv.api.http import app, http1, http2
 from raftkv.api.rest.keyspace import watch
-from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, reads, watching
+from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, Written, reads, watching
 from raftkv.client.responses import Problem
 from raftkv.client.transport import requests, sessions
 from raftkv.config.limits import Limits
@@ -35,7 +35,10 @@ from tests.unit.fake_node import FakeNode, Raw, Reply, Silence, problem, written
 
 BLUE, GREEN = "b" * 32, "e" * 32
 NO_BACKEND = Reply(404, b"404 page not found\n")
-MAINTENANCE = [Reply(200, b"<p>Back soon</p>\n"), Reply(200, b'{"status": "maintenance"}\n')]
+MAINTENANCE = [
+    Reply(200, body, {"ETag": '"7"'}, is_from_node=False)
+    for body in (b"<p>Back soon</p>\n", b'{"revision": 1}\n')
+]
 OUTAGES = [NO_BACKEND, Reply(429, b""), Reply(302, b"", {"Location": "/later"}), *MAINTENANCE]
 LONG_POLL = requests.Request("POST", "/v1/queues/claim", wait_s=30)
 RENEWED = Reply(200, b'{"ttl_ms": 1}')
@@ -46,7 +49,7 @@ def url_of(node: Node) -> str:
 
 
 def stream(revision: int, tail: bytes = b"", *, silent: bool = False) -> Raw:
-    head = b"HTTP/1.1 200 OK\r\nRaftkv-Revision: 1\r\n\r\n"
+    head = b"HTTP/1.1 200 OK\r\nRaftkv-Served-By: n1\r\nRaftkv-Revision: 1\r\n\r\n"
     return Raw(head + b'{"revision": %d, "ready": true}\n' % revision + tail, silent)
 
 
@@ -366,6 +369,58 @@ async def test_a_watch_reports_a_wrong_address_and_a_denial(script, error) -> No
     async with FakeNode(*script) as node, Client(node.url) as client:
         with pytest.raises(error):
             await anext(client.watch("k"))
+
+
+async def collect(items: AsyncIterator) -> list:
+    return [item async for item in items]
+
+
+CALLS = {
+    "get": lambda client: client.get("k"),
+    "put": lambda client: client.put("k", "v"),
+    "list": lambda client: collect(client.list("")),
+    "export": lambda client: collect(client.export()),
+    "open": lambda client: client.open("k").__aenter__(),
+    "upload": lambda client: client.put("k", io.BytesIO(b"v")),
+    "batch": lambda client: client.batch([{"op": "get", "key": "k"}], on_result=lambda _: None),
+    "leader_of": lambda client: client.leader_of("db"),
+    "delete_snapshot": lambda client: client.delete_snapshot("old"),
+}
+
+
+@pytest.mark.parametrize("page", MAINTENANCE, ids=["HTML", "JSON"])
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+async def test_a_proxys_page_is_the_result_of_no_call(page: Reply, call) -> None:
+    async with FakeNode(page) as proxy, Client(proxy.url) as client:
+        with pytest.raises(NotARaftkv, match="no Raftkv-Served-By"):
+            await call(client)
+
+
+async def test_no_batch_is_sent_to_a_proxys_catch_all_page() -> None:
+    def respond(request) -> Reply:
+        return MAINTENANCE[0] if request.target == "/v1/multiplex" else written(**{"Raftkv-Multiplex": "1"})
+
+    async with FakeNode(respond) as proxy, Client(proxy.url, timeout_s=100) as client:
+        await client.put("k", "v")
+        await asyncio.gather(*(client.put("k", "v") for _ in range(3)))
+    assert [each.body for each in proxy.requests if each.target == "/v1/multiplex"] == [b'{"requests":[]}']
+
+
+@pytest.mark.parametrize("only_for_batches", [False, True])
+async def test_a_proxys_page_is_the_result_of_no_pipelined_call(only_for_batches: bool) -> None:
+    def respond(request) -> Reply:
+        is_batch = request.target == "/v1/multiplex"
+        if is_batch and request.body == b'{"requests":[]}':
+            return Reply(200, b"", offer)
+        is_page = is_batch or (len(proxy.requests) > 1 and not only_for_batches)
+        return MAINTENANCE[1] if is_page else written(5, **offer)
+
+    offer = {"Raftkv-Multiplex": "1"}
+    async with FakeNode(respond) as proxy, Client(proxy.url, timeout_s=100) as client:
+        await client.put("k", "v")
+        results = await asyncio.gather(*(client.put("k", "v") for _ in range(3)), return_exceptions=True)
+    assert [request.target for request in proxy.requests].count("/v1/multiplex") == 2
+    assert [type(result) for result in results] == [Written if only_for_batches else NotARaftkv] * 3
 
 
 async def test_a_watch_leaves_a_node_whose_heartbeats_stop(monkeypatch) -> None:

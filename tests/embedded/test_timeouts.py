@@ -190,7 +190,7 @@ async def test_a_mirror_that_is_waited_for_leaves_a_frozen_node(
     async def list_and_freeze(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             await reader.readuntil(b"\r\n\r\n")
-            writer.write(b'HTTP/1.1 200 OK\r\nRaftkv-Revision: 1\r\n\r\n{"revision": 1, "ready": true}\n')
+            writer.write(b'HTTP/1.1 200 OK\r\nRaftkv-Served-By: n1\r\n\r\n{"revision": 1, "ready": true}\n')
             await reader.read()
 
     monkeypatch.setattr(watching, "SILENCE_S", 3600)

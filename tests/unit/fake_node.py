@@ -33,6 +33,7 @@ class Reply:
     status: int = 200
     body: bytes = b"{}"
     headers: Mapping[str, str] = field(default_factory=dict)
+    is_from_node: bool = True  # Otherwise it is a proxy's own.
 
 
 @dataclass(frozen=True)
@@ -180,6 +181,7 @@ class FakeNode:
                 return False
             case Reply(status, body, headers):
                 lines = [f"HTTP/1.1 {status} Said", f"Content-Length: {len(body)}"]
+                lines += ["Raftkv-Served-By: n1"] if step.is_from_node else []
                 lines += [f"{name}: {value}" for name, value in headers.items()]
                 writer.write("\r\n".join([*lines, "", ""]).encode() + body)
                 await writer.drain()

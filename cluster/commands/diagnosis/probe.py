@@ -70,6 +70,11 @@ def probe(check: str, address: str | None, timeout_s: float) -> None:
         sys.exit(1)
     finally:
         connection.close()
+    if "Raftkv-Served-By" not in response.headers:
+        click.echo(
+            f"raftkv: status {response.status} from {host}:{port}, which is not a raftkv node", err=True
+        )
+        sys.exit(1)
     click.echo(text)
     sys.exit(0 if response.status == 200 else 1)
 

@@ -2,6 +2,9 @@
 
 If there is no response, the error says whether the node may have received the request. That decides whether a
 write can be sent again. Nothing here retries, and `sessions.py` keeps aiohttp from doing so.
+
+Every success that leaves this module is a node's. Any other, such as a proxy's maintenance page with status
+200, raises NotARaftkv.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ import aiohttp
 from yarl import URL
 
 from raftkv.client.credentials import CredentialSource
-from raftkv.client.responses import Response
+from raftkv.client.responses import NotARaftkv, Response, not_a_raftkv
 from raftkv.client.retry import ATTEMPT_TIMED_OUT
 from raftkv.client.transport.sessions import (
     Link,
@@ -146,7 +149,7 @@ class Connections:
         try:
             async with await self._start("POST", url, body, headers, link, pool) as response:
                 rest, common = b"", _headers_of(response)
-                if not has_lines(response.status, common):
+                if response.status != HTTPStatus.OK:
                     return await self._read_response(response, link)
                 while len(rest) <= LINE_BYTES_MAX and (chunk := await response.content.readany()):
                     lines, _, rest = (rest + chunk).rpartition(b"\n")
@@ -162,6 +165,8 @@ class Connections:
                 return Response(response.status, common, b"")
         except TRANSPORT_ERRORS as error:
             raise _no_response("POST", url, link, error) from error
+        except NotARaftkv as error:  # A proxy may have its page only for this route.
+            raise NoResponse(error.problem.detail, connected=True) from error
 
     async def open(
         self,
@@ -222,6 +227,13 @@ class Connections:
             raise
         finally:
             current_link.set(None)
+        if response.status < 300 and "Raftkv-Served-By" not in response.headers:
+            response.close()
+            link.avoid()
+            raise not_a_raftkv(
+                f"{method} {url.origin()}: status {response.status} from a proxy or another server, not from "
+                "a raftkv node: it has no Raftkv-Served-By header"
+            )
         if response.status < 500:
             link.keep()
         if not link.is_reused:
@@ -289,11 +301,6 @@ class Connections:
         self._sessions.clear()
         for session in sessions:
             await close_session(session)
-
-
-def has_lines(status: int, headers: Mapping[str, str]) -> bool:
-    """Whether a node has accepted a multiplex request. A proxy's catch-all page has status 200 too."""
-    return status == HTTPStatus.OK and headers.get("content-type", "").startswith("application/x-ndjson")
 
 
 async def read_lines(

@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.client.responses import OutcomeUnknown, Response, Unavailable, is_proxy_outage
+from raftkv.client.responses import NotARaftkv, OutcomeUnknown, Response, Unavailable, is_proxy_outage
 from raftkv.client.retry import ATTEMPT_TIMED_OUT, REPEAT, Accept, Again, Attempts, Fail, Step
 from raftkv.client.transport.attempt import Attempt
 from raftkv.client.transport.connections import NoResponse
@@ -58,7 +58,7 @@ class Policy(msgspec.Struct, kw_only=True):
 
 class Failover:
     """The attempts at one call. `send` makes an attempt at a node, and returns its response or raises
-    NoResponse. `on_response` returns the step that follows a response."""
+    NoResponse or NotARaftkv. `on_response` returns the step that follows a response."""
 
     def __init__(
         self,
@@ -159,6 +159,9 @@ class Failover:
             # The process may be out of file descriptors, so free that of the oldest attempt.
             if failure.at_limit and self._open:
                 self._drop(self._open[0])
+        except NotARaftkv:
+            self._nodes.skip_node(attempt.origin)
+            raise
         else:
             is_from_proxy = isinstance(step, Fail) and is_proxy_outage(step.error)
             if is_from_proxy or response.is_unavailable:

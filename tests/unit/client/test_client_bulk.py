@@ -90,7 +90,7 @@ class BatchNode:
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             assert head.startswith(b"POST /v1/batch HTTP/1.1\r\n")
-            writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+            writer.write(b"HTTP/1.1 200 OK\r\nRaftkv-Served-By: n1\r\nTransfer-Encoding: chunked\r\n\r\n")
             await self._respond(stream, _lines(reader), writer)
         except (ConnectionError, asyncio.IncompleteReadError):
             pass
@@ -362,7 +362,9 @@ async def test_incomplete_export_is_reported_as_truncated(body: bytes) -> None:
 
 async def test_export_does_not_wait_for_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.reads.SILENCE_S", 0.05)
-    partial = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n" + exported(10)[:500]
+    partial = (
+        b"HTTP/1.1 200 OK\r\nRaftkv-Served-By: n1\r\nContent-Length: 1000000\r\n\r\n" + exported(10)[:500]
+    )
     async with FakeNode(Raw(partial, silent=True)) as node, Client(node.url) as client:
         with pytest.raises(StreamCut, match=r"after . items: the node stopped sending"):
             async for _ in client.export_lines():

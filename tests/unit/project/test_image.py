@@ -188,6 +188,7 @@ async def run_probe(reply: Reply) -> int:
 async def test_probe_exits_0_only_for_200() -> None:
     assert await run_probe(Reply(200, b"{}")) == 0
     assert await run_probe(Reply(503, b'{"status": "not_ready"}')) == 1
+    assert await run_probe(Reply(200, b"<p>Welcome</p>", is_from_node=False)) == 1
 
 
 def test_probe_fails_if_nothing_listens(unused_tcp_port: int) -> None:

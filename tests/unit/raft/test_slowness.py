@@ -286,7 +286,7 @@ async def test_the_client_takes_a_response_that_comes_after_its_next_attempt(
             earlier.set()
         attempts.append(asyncio.Event())
         await attempts[-1].wait()
-        return web.json_response({"deleted": 0, "ttl_ms": 1000})
+        return web.json_response({"deleted": 0, "ttl_ms": 1000}, headers={"Raftkv-Served-By": "n1"})
 
     async with RawTestServer(respond) as server, Client(str(server.make_url("")), timeout_s=60) as client:
         await getattr(client, call)(*(() if call == "status" else ("1",)))

@@ -125,10 +125,9 @@ async def test_a_call_survives_the_cancellation_of_all_other_tasks() -> None:
     "probe",
     [
         (0, Response(503, {}, b"")),
-        (0, Response(200, {"content-type": "text/html"}, b"<p>")),
         (NEVER_S, LINES),
     ],
-    ids=["503", "catch-all page", "silence"],
+    ids=["503", "silence"],
 )
 @in_virtual_time
 async def test_no_call_is_entrusted_to_a_proxy_that_does_not_forward_batches(probe) -> None:
