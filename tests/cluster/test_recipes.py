@@ -1,6 +1,8 @@
 """The manual's recipes work for a team on a deployed cluster, although the leader is killed within each."""
 
+import asyncio
 import json
+import os
 import re
 import subprocess
 import sys
@@ -16,6 +18,7 @@ import pytest
 from tests.deployed.cluster import DeployedCluster, Team, deployed
 from tests.documentation.examples import Example, Shell, examples, output_matches, sections
 from tests.support.waiting import wait_settled
+from tests.unit.fake_node import FakeNode, Reply, problem
 
 PAGE = (Path(__file__).parents[2] / "docs/guide/recipes.md").read_text()
 SETUP = list(examples(PAGE.partition("\n## ")[0]))
@@ -65,6 +68,7 @@ def failing_balancer(cluster: DeployedCluster) -> Iterator[str]:
                 cluster.kill(leader)
             if is_retry:
                 self.send_response(response.status)
+                self.send_header("Raftkv-Served-By", response.headers["Raftkv-Served-By"])
                 self.end_headers()
                 self.wfile.write(content)
             is_retry = not is_retry or response.status >= 500
@@ -132,12 +136,41 @@ def test_an_error_is_not_reported_as_a_skipped_job(cluster: DeployedCluster) -> 
     assert "unauthenticated" in done.stderr
 
 
+NAMES = ["invoice#1", "invoice#2", "a b", "a+b", "a%20b", "a?ttl=1ms", "a&b", "[1-2]", "..", "a//b", "grüße"]
+
+
+def test_any_name_is_a_job_of_its_own(cluster: DeployedCluster, shop: Team, tmp_path: Path) -> None:
+    (tmp_path / ".curlrc").write_text(f'header = "Authorization: Bearer {shop.token}"\n')
+    environment = {"CURL_HOME": str(tmp_path), "CURL_CA_BUNDLE": f"{cluster.tls_dir}/ca.pem"}
+    environment["api"] = f"{cluster.api_url(leader_after_repair(cluster))}/v1"
+    done = run_functions('for name; do once "$name"; allowed "$name"; done', environment, *NAMES)
+    assert done.stdout.split() == ["running", "true"] * len(NAMES), done.stderr
+    with cluster.client() as admin:
+        for folder in ("shop/done/", "shop/rate/"):
+            assert {item.key.removeprefix(folder) for item in admin.list(folder)} >= set(NAMES)
+
+
+@pytest.mark.parametrize("page", [b"<h1>Back soon</h1>", b'{"message": "maintenance"}'])
+async def test_a_proxys_page_starts_no_job(page: bytes) -> None:
+    async with FakeNode(Reply(200, page, is_from_node=False), problem(412, "precondition_failed")) as proxy:
+        done = await asyncio.to_thread(run_functions, "once invoices", {"api": f"{proxy.url}/v1"})
+    assert done.stdout == "skipped\n"
+
+
+def run_functions(script: str, variables: dict[str, str], *arguments: str) -> subprocess.CompletedProcess:
+    """Runs a script that may use the one-line functions of the recipes."""
+    lines = [*(each.text for each in SETUP), *re.findall(r"(?m)^\w+\(\) \{ .* \}$", PAGE), script]
+    words = ["sh", "-c", "\n".join(lines), "sh", *arguments]
+    return subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, check=False)
+
+
 @pytest.mark.needs("node")
 @pytest.mark.parametrize(
     ("first", "settled", "outcome"),
     [
         ((504, '{"outcome": "unknown", "retryable": true}'), False, "unknown"),
         ((200, '{"revis'), False, "unknown"),
+        ((200, "<h1>Back soon</h1>"), False, "unknown"),
         ((502, "Bad Gateway"), True, "not_applied"),
         ((503, '{"outcome": "not_applied", "retryable": true}'), False, "not_applied"),
     ],
