@@ -18,8 +18,10 @@ from contextlib import suppress
 from pathlib import Path
 
 _TOKEN_ID = re.compile(r"rkv_[0-9a-z]{8,32}_(?=[\w-]{32})")
-# A hashed token, a JWT, a PEM block, or a backup key in hex.
-_CREDENTIAL = re.compile(r"scrypt:|eyJ[\w-]+\.[\w-]+\.|-----BEGIN|(?<![\w/])[0-9a-fA-F]{64}(?![\w/])")
+# A hashed token, a JWT, a PEM block, a backup key in hex, or a Ceph key in base64.
+_CREDENTIAL = re.compile(
+    r"scrypt:|eyJ[\w-]+\.[\w-]+\.|-----BEGIN|(?<![\w/])[0-9a-fA-F]{64}(?![\w/])|\bA[Qg][\w+/]{30,}="
+)
 
 # Both patterns match strings first, as group 1, so that nothing inside a string is taken for syntax.
 _JSON_STRING = r'("(?:[^"\\]++|\\.)*+"?)'

@@ -56,6 +56,7 @@ from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
 from raftkv.backup.buckets.progress import is_monitored, probed_by
 from raftkv.backup.buckets.timeouts import FACTORS, MEASURED_BYTES_MIN, AdaptiveTimeout, long_listing
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable, without_credentials
+from raftkv.system.text_files import name_of, without_name
 from raftkv.system.threads import DaemonExecutor
 
 log = logging.getLogger("raftkv.backup")
@@ -655,10 +656,10 @@ def _check_readable(name: str, path: str | None) -> None:
             open(path, "rb").close()
     except OSError as error:
         raise StoreUnavailable(
-            f"{name} {path}: {error.strerror}: specify the path in the URL (?{name}=PATH) or in "
-            f"RAFTKV_CEPH_{name.upper()}, and make the file readable by this user",
+            f"{name} {name_of(Path(str(path)))}: {error.strerror}: specify the path in the URL "
+            f"(?{name}=PATH) or in RAFTKV_CEPH_{name.upper()}, and make the file readable by this user",
             reason=f"no_{name}",
-        ) from error
+        ) from without_name(error)
 
 
 class Handling(NamedTuple):

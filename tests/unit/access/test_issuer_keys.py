@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
+from unittest.mock import ANY
 
-import jwtfrom unittest.mock import ANY
-
+import jwt
 import pytest
 
 from raftkv.access import issuers

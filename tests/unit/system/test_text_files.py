@@ -17,7 +17,7 @@ from raftkv.config.limits import Limits
 from raftkv.config.load import load
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.files import ApiFiles
-from raftkv.system.text_files import NotText, content_lines, decode_text, strip_json_comments
+from raftkv.system.text_files import NotText, content_lines, decode_text, name_of, strip_json_comments
 from tests.support.certificates import Certificates
 from tests.unit.system.saved_text import saved
 
@@ -109,3 +109,9 @@ def test_a_request_body_may_begin_with_a_byte_order_mark():
     assert parse_transaction(codecs.BOM_UTF8 + transaction, Limits()) == parse_transaction(
         transaction, Limits()
     )
+
+
+def test_a_ceph_key_in_place_of_its_keyring_is_hidden_but_a_path_is_not() -> None:
+    key = "AQ" + "bc/D+e" * 6 + "=="
+    assert name_of(Path(key)) == name_of(Path(key).absolute()) == "[redacted]"
+    assert name_of(Path("/etc/ceph/AQ.keyring")) == "/etc/ceph/AQ.keyring"
