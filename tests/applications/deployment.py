@@ -17,7 +17,7 @@ from pathlib import Path
 
 from celery import Celery
 
-from cluster.commands.coordination.process_tree import _read_proc
+from cluster.commands.coordination.process_tree import read_proc
 from cluster.local import find_base_port
 from raftkv.client import NotFound, SyncClient
 from tests.applications.catalog import APPLICATIONS, EMBEDDED_MEMBERS, QUEUES, USER_SCRIPTS, Application
@@ -88,7 +88,7 @@ class Instance:
         wait_until(lambda: not self._groups(), self.describe("left processes running"))
 
     def _groups(self) -> set[int]:
-        return {process.group for process in _read_proc() if process.session == self.process.pid}
+        return {process.group for process in read_proc() if process.session == self.process.pid}
 
     def read(self, name: str) -> str:
         return (self.directory / name).read_text(errors="replace")

@@ -59,7 +59,7 @@ coordination.now_s = lambda: now_s() + 301 * os.path.exists("child")
 # As with hidepid, /proc lists none of the command's processes.
 HIDDEN = """
 from cluster.commands.coordination import process_tree
-process_tree._has_proc = lambda: False
+process_tree.has_proc = lambda: False
 """
 # The command starts on a terminal, and so shares our process group. Then the terminal is closed.
 HUNG_UP = """
@@ -137,7 +137,12 @@ class Holder:
         self.client.end_lease(self.claims()[0])
 
     def child_runs(self) -> bool:
-        return Path(f"/proc/{int(self.read('child'))}").exists()
+        return is_running(int(self.read("child")))
+
+
+def is_running(pid: int) -> bool:
+    """An orphan can remain as a zombie, because the first process of a container may never reap it."""
+    return any(process.pid == pid for process in process_tree.read_proc())
 
 
 @pytest.fixture
@@ -188,7 +193,7 @@ def test_a_lost_claim_kills_even_a_detached_child_that_does_not_exit(holder, com
 @pytest.mark.parametrize(
     ("command", "launcher", "code", "survives"),
     [
-        ("lock", "", 0, True),
+        ("lock", "setsid", 0, True),
         ("lock", "setsid", 3, True),
         ("lock --stop-children", "", 0, False),
         (WORK, "timeout 600", 3, False),
@@ -198,12 +203,114 @@ def test_a_command_that_exits_may_leave_a_server(holder, command, launcher, code
     holder.start(command, f"{launcher} sh child.sh & {AWAIT_CHILD}; exit {code}", grace_s=0)
     assert holder.process.wait(HANG_S) == (0 if command == WORK else code)
     assert holder.child_runs() == survives
-    assert ("--stop-children" in capfd.readouterr().err) == (survives and not launcher)
+    assert "waiting" not in capfd.readouterr().err
+
+
+WAITING = "waiting for the processes that the command left running"
+KEEPS_ERRORS = 'exec "$@" 2> errors'
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+@pytest.mark.parametrize(
+    ("command", "script"),
+    [("lock", "sh child.sh &"), ("elect", "timeout 600 sh child.sh &"), (WORK, "echo > >(sh child.sh);")],
+)
+def test_the_claim_is_held_until_the_work_of_a_successful_command_ends(
+    holder: Holder, command: str, script: str, terminal: bool
+) -> None:
+    options = {"shell": "bash", "setup": COUNTS_POLLS, "caller": KEEPS_ERRORS, "grace_s": 0}
+    holder.start(command, f"{script} {AWAIT_CHILD}", terminal=terminal, **options)
+    wait_until(lambda: WAITING in holder.read("errors"), "the message")
+    holder.await_polls("processes")
+    assert (len(holder.claims()) > 0, (holder.directory / "sent").exists()) == (True, False)
+    os.kill(child := int(holder.read("child")), signal.SIGKILL)
+    assert (holder.process.wait(HANG_S), holder.claims()) == (0, [])
+    (message,) = [line for line in holder.read("errors").splitlines() if WAITING in line]
+    assert (f"{child} sh" in message, "setsid" in message) == (True, True)
+    assert len(list(holder.client.queue("name").jobs())) == (command != WORK)
+
+
+@pytest.mark.parametrize(
+    ("command", "number", "code"),
+    [
+        ("lock", signal.SIGTERM, 143),
+        ("lock", signal.SIGHUP, 129),
+        ("lock", None, 6),
+        (WORK, signal.SIGTERM, 143),
+        (WORK, None, 0),
+        ("queue work --drain 1ms", signal.SIGTERM, 143),
+    ],
+)
+def test_a_run_whose_remaining_work_is_stopped_is_no_success(holder: Holder, command, number, code) -> None:
+    holder.start(command, f"touch finish; sh child.sh & {AWAIT_CHILD}", caller=KEEPS_ERRORS)
+    wait_until(lambda: WAITING in holder.read("errors"), "the message")
+    if number is None:
+        holder.revoke()
+    else:
+        holder.signal(number)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (code, False)
+    assert len(list(holder.client.queue("name").jobs())) == 1
+
+
+def test_ctrl_c_interrupts_the_wait_for_remaining_work(holder: Holder) -> None:
+    caller = (
+        f'exec setsid --ctty --wait bash -c \'"$@" 2> errors; touch after\' bash "$@" <&{holder.terminal}'
+    )
+    holder.start("lock", f"touch finish; trap '' HUP; sh child.sh & {AWAIT_CHILD}", caller=caller)
+    wait_until(lambda: WAITING in holder.read("errors"), "the message")
+    os.write(holder.keyboard, b"\x03")
+    holder.process.wait(HANG_S)
+    assert (holder.child_runs(), holder.claims(), (holder.directory / "after").exists()) == (False, [], False)
+
+
+def test_a_draining_worker_finishes_the_remaining_work_of_its_job(holder: Holder) -> None:
+    options = {"setup": COUNTS_POLLS, "caller": KEEPS_ERRORS}
+    holder.start("queue work --drain 1h", f"sh child.sh & {AWAIT_CHILD}", **options)
+    wait_until(lambda: WAITING in holder.read("errors"), "the message")
+    holder.signal(signal.SIGTERM)
+    holder.await_polls("processes")
+    os.kill(int(holder.read("child")), signal.SIGKILL)
+    assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("command", "script", "terminal"),
+    [
+        ("lock", "sh child.sh; touch after", False),
+        ("lock", "(env -i sh child.sh &); sleep 600", False),
+        ("elect", "(timeout 600 sh child.sh &); sleep 600", False),
+        ("lock", "trap '' HUP; (sh child.sh &); sleep 600", True),
+        (WORK, "exec env -i setsid --wait sh child.sh", False),
+        (WORK, "env -i sh child.sh &", False),
+    ],
+)
+def test_the_command_dies_with_raftkv(holder: Holder, command: str, script: str, terminal: bool) -> None:
+    holder.start(command, script, terminal=terminal, grace_s=0.2, caller=KEEPS_ERRORS)
+    if script.endswith("&"):
+        wait_until(lambda: WAITING in holder.read("errors"), "the message")
+    holder.signal(signal.SIGKILL)
+    wait_until(lambda: not holder.child_runs(), "the end of the child")
+    assert not (holder.directory / "after").exists()
+
+
+def test_a_killed_worker_spares_its_caller_and_earlier_daemons(holder: Holder) -> None:
+    holder.client.queue("name").put("")
+    first = "setsid sh -c 'echo $$ > daemon; exec sleep 600' &"
+    script = f"if [ $RAFTKV_JOB_ID = 1 ]; then {first} else touch finish; sh child.sh; fi"
+    holder.start("queue work", script, caller='"$@"; sleep 600 & echo $! > step; wait')
+    holder.signal(signal.SIGKILL)
+    wait_until(lambda: not holder.child_runs(), "the end of the child")
+    assert (holder.read("terminated"), holder.process.poll()) == ("\n", None)
+    for pid in (int(holder.read(name)) for name in ("daemon", "step")):
+        assert is_running(pid)
+        os.kill(pid, signal.SIGKILL)
 
 
 def test_a_failed_job_does_not_stop_the_server_of_an_earlier_one(holder: Holder) -> None:
     holder.client.queue("name").put("")
-    holder.start("queue work --count 2", f"[ -e child ] && exit 1; sh child.sh & {AWAIT_CHILD}", grace_s=0)
+    holder.start(
+        "queue work --count 2", f"[ -e child ] && exit 1; setsid sh child.sh & {AWAIT_CHILD}", grace_s=0
+    )
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, True)
 
 
@@ -329,7 +436,7 @@ def test_a_hidden_process_is_terminated_once_and_awaited(holder: Holder, command
 def test_a_logger_outlasts_its_script(holder: Holder, command: str, code: int, capfd) -> None:
     holder.start(command, f"{LOGGER}; echo last; exit {code}", shell="bash")
     assert (holder.process.wait(HANG_S), holder.read("log")) == (code, "last\n")
-    assert "left" not in capfd.readouterr().err
+    assert "stopped" not in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(("command", "is_lost"), [("lock", False), (WORK, True)])
@@ -465,7 +572,7 @@ def test_the_process_of_another_user_is_awaited_until_a_signal(holder: Holder, c
     script += "until [ -s child ]; do sleep 0.05; done; exit 3"
     without_kill = 'exec setpriv --bounding-set -kill --inh-caps -kill "$@" 2> errors'
     holder.start(command, script, caller=without_kill, grace_s=0)
-    waiting = f"waiting for processes of another user to exit (PID {int(holder.read('child'))})"
+    waiting = f"waiting for processes of another user to exit (PID {int(holder.read('child'))} "
     wait_until(lambda: waiting in holder.read("errors"), "the message")
     assert holder.claims()
     holder.signal(signal.SIGTERM)
@@ -546,7 +653,7 @@ def test_a_script_gets_a_reload_before_its_step(holder: Holder) -> None:
     # Once PIDs have wrapped around, a step is listed before its script.
     setup = """
 from cluster.commands.coordination import process_tree
-process_tree._read_proc = lambda read=process_tree._read_proc: reversed(list(read()))
+process_tree.read_proc = lambda read=process_tree.read_proc: reversed(list(read()))
 def record(target, number, send=supervisor._signal):
     with open("signaled", "a") as file:
         print(target, file=file)
@@ -617,7 +724,9 @@ def test_a_failure_is_not_blamed_on_an_earlier_reload(holder: Holder) -> None:
 
 def test_a_failed_job_does_not_stop_what_an_earlier_one_starts_meanwhile(holder: Holder) -> None:
     holder.client.queue("name").put("")
-    first = "(until [ -e second ]; do sleep 0.05; done; (sh child.sh &); touch orphaned) &"
+    first = (
+        "setsid sh -c 'until [ -e second ]; do sleep 0.05; done; (setsid sh child.sh &); touch orphaned' &"
+    )
     second = f"touch second; until [ -e orphaned ]; do sleep 0.05; done; {AWAIT_CHILD}; exit 1"
     holder.start(
         "queue work --count 2", f"if [ $RAFTKV_JOB_ID = 1 ]; then {first} else {second}; fi", grace_s=0
@@ -744,7 +853,7 @@ def test_a_repeated_sigterm_does_not_end_the_drain(holder: Holder) -> None:
 def test_a_draining_worker_reads_the_process_table_only_for_leftovers(holder: Holder, script, scans) -> None:
     setup = f"""{COUNTS_POLLS}
 from cluster.commands.coordination import process_tree
-process_tree._read_proc = counted(process_tree._read_proc, "scans")"""
+process_tree.read_proc = counted(process_tree.read_proc, "scans")"""
     holder.start(f"{WORK} --drain 1h", script, setup=setup, grace_s=0.1)
     assert (holder.process.wait(HANG_S), (holder.directory / "scans").exists()) == (0, scans)
 

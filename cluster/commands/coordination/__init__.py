@@ -9,4 +9,5 @@ drain.py          lets it finish its job after SIGTERM
 user_command.py   the options and signal handling of the commands that run a COMMAND
 supervisor.py     runs that COMMAND while a lock or a job is held
 process_tree.py   finds the processes that it has started
+watchdog.py       stops them if raftkv is killed
 """

@@ -80,7 +80,8 @@ def lock(
     With --retry-forever, raftkv then waits for the lock again and restarts COMMAND.
 
     Signals are forwarded to COMMAND. If COMMAND fails or exits after a signal, its child processes are
-    stopped before the lock is released.
+    stopped before the lock is released. If it succeeds, the lock is held until they have exited, except for
+    those that were started with setsid.
     """
     if name in ("list", "ls") and not command:
         hint = "To list lock holders and waiters, run `raftkv locks`, or `raftkv kv list NAME/`"

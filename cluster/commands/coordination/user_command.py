@@ -29,8 +29,8 @@ ttl_option = click.option(
 stop_children_option = click.option(
     "--stop-children",
     is_flag=True,
-    help="Stop the background processes of COMMAND even if it exits with code 0. They first get 5 "
-    "seconds to finish.",
+    help="When COMMAND exits with code 0, stop its background processes instead of waiting for them. They "
+    "first get 5 seconds to finish.",
 )
 
 
