@@ -1,5 +1,5 @@
 """Types of options and arguments that several commands take: a number, a duration, and a VALUE, which is
-literal text, @FILE, or stdin.
+literal text, @FILE, or stdin. After `--`, it is always literal.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, BinaryIO, cast
 
 import click
 
+from cluster.commands.group import ARGUMENTS
 from raftkv.system.durations import Unit, format_duration, parse_duration
 
 # Matches `/run/key`, `./key`, `~/key` and `conf/app.json`.
@@ -82,9 +83,24 @@ class Duration(click.FloatRange):
         return "" if self.max is None else f"at most {format_duration(self.max, self._unit)}"
 
 
+def is_value_literal(ctx: click.Context) -> bool:
+    """Whether the command's last argument follows `--`. Click's parser does not tell."""
+    options = (each for each in ctx.command.params if isinstance(each, click.Option) and not each.is_flag)
+    take_values = {flag for option in options for flag in option.opts}
+    words = iter(ctx.meta.get(ARGUMENTS, ()))
+    for word in words:
+        if word in take_values:
+            next(words, None)  # Its value may be `--`.
+        elif word == "--":
+            return next(words, None) is not None
+    return False
+
+
 def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> BinaryIO:
     """Opens the argument without reading it. It defaults to stdin, and an empty stdin is then treated as a
     forgotten VALUE."""
+    if text is not None and isinstance(parameter, click.Argument) and is_value_literal(ctx):
+        return io.BytesIO(text.encode(errors="surrogateescape"))
     if text is None and (sys.stdin.isatty() or _is_at_end(sys.stdin.buffer)):
         raise click.UsageError("missing VALUE: specify a string, @FILE, or < FILE. Use '' for an empty value")
     if text is None or text == "-":
@@ -98,7 +114,7 @@ def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) ->
             is_path = _PATH.fullmatch(name) or os.path.lexists(name) or os.path.isdir(os.path.dirname(name))
             raise click.BadParameter(
                 f"{name if is_path else '@FILE'}: {error.strerror}. A leading @ refers to a file. For "
-                "literal text such as @alice, write @@alice"
+                "literal text such as @alice, write @@alice, or put -- before it"
             ) from None
     return io.BytesIO(text.removeprefix("@").encode(errors="surrogateescape"))
 

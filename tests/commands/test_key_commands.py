@@ -108,6 +108,35 @@ def test_an_env_export_warns_of_escapes(client, value, warns) -> None:
     assert (done.returncode, "'app/a'" in done.stderr) == (0, warns)
 
 
+@pytest.mark.parametrize("value", ["@private", "@@x", "@", "-", "--", ""])
+@pytest.mark.parametrize("line", ["kv put -- k", "put k --", "append -- k", "cas --absent -- k"])
+def test_a_value_is_literal_after_the_separator(client, tmp_path, monkeypatch, line, value) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "private").write_text("secret")
+    assert run_bytes(*line.split(), value, stdin=b"input").returncode == 0
+    assert client.get("k").value == value.encode()
+    assert run_bytes("diff", "--", "k", value, stdin=b"input").returncode == 0
+
+
+def test_files_and_stdin_are_read_before_the_separator(client, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "file").write_text("--")
+    for line, value in [
+        ("put k @file --", b"--"),
+        ("cas --expected -- k -", b"input"),
+        ("put k @file", b"--"),
+        ("cas --expected @file -- k @file", b"@file"),
+        ("put -- k", b"input"),
+    ]:
+        assert (run_bytes(*line.split(), stdin=b"input").returncode, client.get("k").value) == (0, value)
+
+
+def test_a_job_is_literal_after_the_separator(client) -> None:
+    for line in ("queue put q -", "queue put -- q -"):
+        run_bytes(*line.split(), stdin=b"input")
+    assert [job.value for job in client.queue("q").jobs()] == [b"input", b"-"]
+
+
 @pytest.mark.parametrize("guess", ["kv get -keys app/", "get app/ --keys-only", "keys app/"])
 def test_the_advice_for_listing_keys_prints_only_keys(client, guess) -> None:
     advised = re.search(r"`raftkv ([^`]*)`", run_text(*guess.split()).stderr)[1]

@@ -132,7 +132,9 @@ Exits with code 0 if the values are identical, or 1 if they differ."""
 @click.option("--revision", type=Number(0), help="Compare the current value with the value at this revision.")
 @with_client
 def diff(key: str, value: bytes | None, revision: int | None, client: SyncClient) -> None:
-    """Compare the current value of KEY with VALUE. VALUE can be a string, @FILE, or - for stdin."""
+    """Compare the current value of KEY with VALUE. VALUE can be a string, @FILE, or - for stdin. After --, it
+    is always a string.
+    """
     if (value is None) == (revision is None):
         raise click.UsageError("specify either a VALUE or --revision")
     stored = _value(client, key, revision=None)
