@@ -20,7 +20,7 @@ import click
 from cluster.commands.arguments import Number, bytes_of
 from cluster.commands.connection import with_client
 from cluster.commands.keys.key_completion import complete_key
-from cluster.commands.output import escaped, print_done
+from cluster.commands.output import escaped, print_done, print_text
 from raftkv.client import Compare, NotFound, PreconditionFailed, Problem, Put, SyncClient, Written
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, LIMIT_BY_NAME
 
@@ -173,5 +173,7 @@ def _print_difference(old: bytes, new: bytes, names: tuple[str, str]) -> None:
     colors = {"+": "green", "-": "red", "@": "cyan"}
     diff_lines = list(difflib.unified_diff(before, after, *names, lineterm=""))
     for line in diff_lines or ["they differ only in line endings"]:
-        text = escaped(line, keep="\t") if sys.stdout.isatty() else line
-        click.secho(text, fg=colors.get(line[:1]))
+        if sys.stdout.isatty():
+            click.secho(escaped(line, keep="\t"), fg=colors.get(line[:1]))
+        else:
+            print_text(line)  # Click would remove the value's own escape sequences.

@@ -19,7 +19,8 @@ from cluster.commands.output import (
     no_trunc_option,
     output_option,
     print_json,
-    print_row,
+    print_text,
+    row_line,
     value_cell,
     value_fields,
 )
@@ -153,7 +154,7 @@ def _print_change(change: Change, output: str, *, cursors: bool) -> None:
         print_json(_change_json(change) | ({"cursor": change.cursor} if cursors else {}))
     else:
         position = change.cursor if cursors else change.revision
-        print_row((position, change.type, change.key, _summary(change)))
+        print_text(row_line((position, change.type, change.key, _summary(change))))
     sys.stdout.flush()
 
 

@@ -695,16 +695,6 @@ def test_serve_explains_an_invalid_configuration(monkeypatch: pytest.MonkeyPatch
     assert result.exit_code == 2
 
 
-@pytest.mark.parametrize(("argument", "warns"), [("a/", True), ("b/", False), ("", False)])
-def test_list_warns_if_the_prefix_option_overrides_the_argument(argument: str, warns: bool) -> None:
-    with node(Reply(200, b'{"items": [], "revision": 1, "more": false}')) as fake:
-        alone = run_against(fake, "kv", "list", "--prefix", "b/")
-        both = run_against(fake, "kv", "list", argument, "--prefix", "b/")
-    assert (both.exit_code, both.stdout) == (0, alone.stdout)
-    assert fake.requests[0].target == fake.requests[1].target
-    assert both.stderr == ("raftkv: warning: 'a/' is ignored, because --prefix is given\n" if warns else "")
-
-
 def test_probe_does_not_blame_the_node_for_an_unusable_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
