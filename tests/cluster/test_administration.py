@@ -91,7 +91,7 @@ def test_a_name_stands_for_an_id_only_if_it_is_unique(cluster):
     assert [each["id"] in ids for each in (first, second, impostor)] == [False, False, True]
 
 
-def test_a_quota_says_what_it_drops_and_when_it_is_full(cluster, monkeypatch):
+def test_a_quota_keeps_its_other_limits_and_says_when_it_is_full(cluster, monkeypatch):
     monkeypatch.setattr(doctor, "SAMPLE_SECONDS", 0.01)
 
     def set_quota(*words):
@@ -108,8 +108,8 @@ def test_a_quota_says_what_it_drops_and_when_it_is_full(cluster, monkeypatch):
     for text in ("1.5", "-1", "1XB", "9" * 18 + "TB"):
         assert "not a size" in set_quota("--bytes", text)[2]
     bytes_max, _, said = set_quota("--keys", 1)
-    assert (bytes_max, "--keep-others" in said, "2 keys are in use" in said) == (None, True, True)
-    assert set_quota("--keys", 9) == (None, 9, "")
+    assert (bytes_max, "2 keys are in use" in said) == (3 << 29, True)
+    assert set_quota("--keys", 9, "--replace") == (None, 9, "")
     assert "q/ uses" not in cluster.run("doctor").stdout
 
 

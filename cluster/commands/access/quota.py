@@ -17,7 +17,7 @@ from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_done, print_json, print_table, size
-from cluster.commands.wording import WARNING_PREFIX, quota_amount
+from cluster.commands.wording import quota_amount, warn
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.encoding import fields_of_key, key_text
 from raftkv.config import kinds
@@ -59,11 +59,9 @@ def _parse_size(ctx: click.Context, option: click.Parameter, text: str | None) -
 Examples:
   raftkv quota set shop/ --bytes 1GiB --keys 100000
   raftkv quota set --token shop-api --leases 1000 --watches 1000
-  raftkv quota set shop/ --bytes 1.5GB --keep-others
+  raftkv quota set shop/ --bytes 1.5GB --replace
 
-By default, this command replaces the entire quota and removes any limit that you omit. Use --keep-others to
-preserve those limits. A limit of 0 blocks all new usage. Existing data that exceeds the quota is not
-deleted.""",
+A limit of 0 blocks all new usage. Existing data that exceeds the quota is not deleted.""",
 )
 @_PREFIX
 @click.option(
@@ -81,7 +79,12 @@ deleted.""",
 @click.option(
     "--watches", "watches_max", type=Number(0), metavar="N", help="Maximum number of watches per node."
 )
-@click.option("--keep-others", is_flag=True, help="Update the specified limits and preserve the others.")
+@click.option(
+    "--keep-others/--replace",
+    default=True,
+    show_default=True,
+    help="Keep or remove the limits that you do not specify.",
+)
 @output_option
 @with_client
 def set_(
@@ -112,15 +115,13 @@ def set_(
         raise click.UsageError(
             "specify a PREFIX with --bytes or --keys, or --token with --leases or --watches"
         )
-    before = _quota_of(owner, client)
-    if keep_others:
-        limits |= {what: before.get(f"{what}_max") for what, limit in limits.items() if limit is None}
-    print_done(output, revision=set_quota(**{f"{what}_max": limit for what, limit in limits.items()}))
-    after = before
+    before = _quota_of(owner, client) if keep_others else {}
+    merged = {
+        f"{what}_max": before.get(f"{what}_max") if limit is None else limit for what, limit in limits.items()
+    }
+    print_done(output, revision=set_quota(**merged))
     with suppress(ClientError):  # The quota is set, so the command has succeeded.
-        after = _quota_of(owner, client)
-    for warning in _quota_warnings(limits, before, after):
-        click.echo(f"{WARNING_PREFIX}{warning}", err=True)
+        _warn_if_exceeded(limits, _quota_of(owner, client))
 
 
 def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]:
@@ -129,18 +130,11 @@ def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]
     return next((each for each in quotas["prefixes"] + quotas["tokens"] if owner.items() <= each.items()), {})
 
 
-def _quota_warnings(
-    limits: Mapping[str, int | None], before: Mapping[str, Any], after: Mapping[str, Any]
-) -> Iterator[str]:
+def _warn_if_exceeded(limits: Mapping[str, int | None], usage: Mapping[str, Any]) -> None:
     for what, limit in limits.items():
-        if limit is None and (dropped := before.get(f"{what}_max")) is not None:
-            yield (
-                f"the earlier limit --{what} {dropped} no longer applies, because this command replaces the "
-                "whole quota. To change a single limit, pass --keep-others"
-            )
-        if limit is not None and after.get(what, 0) > limit:
-            yield (
-                f"{quota_amount(after[what], what)}{inflected(after[what], ' is', ' are')} in use already, "
+        if limit is not None and usage.get(what, 0) > limit:
+            warn(
+                f"{quota_amount(usage[what], what)}{inflected(usage[what], ' is', ' are')} in use already, "
                 f"which is above the new limit of {quota_amount(limit, what)}. Nothing is removed, but no "
                 "more can be added"
             )

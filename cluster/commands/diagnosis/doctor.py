@@ -144,8 +144,7 @@ async def _check_quotas(urls: list[str]) -> list[Check]:
 def _full_quota(owner: str, resource: str, used: int, limit: int) -> Check:
     detail = (
         f"{escaped(owner)} uses {readable_size(used) if resource == 'bytes' else str(used)} of its "
-        f"{quota_amount(limit, resource)}: delete some, or raise the limit with `raftkv quota set "
-        "--keep-others`"
+        f"{quota_amount(limit, resource)}: delete some, or raise the limit with `raftkv quota set`"
     )
     return Check("quotas", "warn", detail)
 

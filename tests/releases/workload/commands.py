@@ -228,7 +228,7 @@ head token list
 quota set c/ --bytes 1MiB --keys 1
 kv put c/beyond no
 quota list
-quota set c/ --keys 1000 -o json
+quota set c/ --keys 1000 --keep-others -o json
 quota list -o json
 quota delete c/
 quota delete c/
