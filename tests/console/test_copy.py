@@ -164,7 +164,7 @@ def test_listings_mark_a_key_while_it_has_a_ttl(client, page):
     badges = page.get_by_title("Has a TTL")
     client.touch("t/a/text", ttl_s=1000)
     expect(badges).to_have_count(2)  # One is in the tree, and one in the table.
-    client.touch("t/a/text")
+    client.touch("t/a/text", no_ttl=True)
     expect(badges).to_have_count(0)
 
 

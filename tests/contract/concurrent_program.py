@@ -68,7 +68,7 @@ class Program:
             lambda: client.put("app/full/key", value),
             lambda: client.append(key, value),
             lambda: client.incr(key, 3),
-            lambda: client.touch(key),
+            lambda: client.touch(key, no_ttl=True),
             lambda: client.delete(key, previous=flag),
             lambda: client.get(key),
             lambda: client.get_item(key),

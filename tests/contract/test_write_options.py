@@ -34,6 +34,7 @@ EFFECTS = [
     ({"op": "incr", "ttl": "1h"}, (b"2", OLD, OLD_TTL_MS)),
     ({"op": "touch", "ttl": "1h"}, (b"1", OLD, HOUR_MS)),
     ({"op": "touch", "lease": "8"}, (b"1", OLD, OTHER_TTL_MS)),
+    ({"op": "touch", "no_ttl": True}, (b"1", OLD, None)),
 ]
 
 

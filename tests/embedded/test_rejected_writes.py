@@ -17,6 +17,7 @@ WRITES = {
     "delete_prefix": ("shop/k",),
     "txn": ([], [Put("shop/k", "")]),
 }
+OPTIONS = {"touch": {"no_ttl": True}}
 
 
 @pytest.mark.parametrize("method", WRITES)
@@ -25,7 +26,7 @@ async def test_only_the_successor_still_leads(client: Client, method: str, caplo
     await client.delete_prefix("shop/leader/")
     async with client.election("shop/leader", ttl_s=600) as second:
         with pytest.raises(LockLost):
-            await getattr(client, method)(*WRITES[method], lock=first)
+            await getattr(client, method)(*WRITES[method], lock=first, **OPTIONS.get(method, {}))
         assert (first.held, first.lost, second.held) == (False, True, True)
     await first.__aexit__(None, None, None)  # The block has handled the loss, so this raises nothing.
     with pytest.raises(NotFound):

@@ -298,8 +298,8 @@ class KeyPage extends Part {
     const buttons = [['set', 'Set TTL', 'main'], ...(lease ? [['keep', 'Never expire']] : [])];
     const choice = await choose(`TTL of ${visibleKey(this.key)}`, form, buttons);
     if (!choice) return;
-    const ttl = choice === 'set' ? `${amount.valueAsNumber}${unit.value}` : null;
-    await write('POST', '/v1/kv', { key: this.key, op: 'touch', ttl, if_revision: revision }).catch((problem) => {
+    const expiry = choice === 'set' ? { ttl: `${amount.valueAsNumber}${unit.value}` } : { no_ttl: true };
+    await write('POST', '/v1/kv', { key: this.key, op: 'touch', ...expiry, if_revision: revision }).catch((problem) => {
       throw failure(problem, 'changed');
     });
   }

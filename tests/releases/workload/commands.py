@@ -103,7 +103,7 @@ kv diff c/none v
 kv diff c/n --revision 2
 kv put c/ttl v --ttl 1d
 kv touch c/ttl --ttl 2d -o json
-kv touch c/ttl
+kv put c/ttl v
 kv touch c/none --ttl 1d
 kv put c/a no --lease 7abcdef012345678
 kv put c/a no --lock job

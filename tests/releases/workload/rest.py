@@ -127,7 +127,7 @@ PUT /v1/kv/leased?lease=$LEASE | no
 GET /v1/history?key=leased
 PUT /v1/kv/expiring?ttl=1d | v
 GET /v1/kv/expiring?format=json | only key version mod_revision
-POST /v1/kv/expiring?op=touch
+POST /v1/kv/expiring?op=touch&ttl=2d
 POST /v1/kv/missing?op=touch&ttl=1d
 PUT /v1/kv/expiring?ttl=1d | v
 

@@ -374,7 +374,7 @@ def test_usage_error_exits_2_and_sends_nothing(arguments: tuple[str, ...]) -> No
         ("del", "k"),
         ("del", "--prefix", "k", "--yes"),
         ("incr", "k"),
-        ("touch", "k"),
+        ("touch", "k", "--no-ttl"),
         ("txn", "-"),
     ],
     ids=" ".join,
@@ -392,6 +392,15 @@ def test_write_can_be_conditional_on_holding_a_lock(
         assert run_against(fake, "kv", *words, "--lock", "jobs", stdin=b"{}").exit_code == 2
         assert len(fake.requests) == 1
     assert (result.exit_code, "lock_lost" in result.stderr) == (4, True)
+
+
+def test_a_ttl_is_removed_only_by_name_even_on_a_node_of_the_previous_release() -> None:
+    unknown = {"status": 400, "code": "bad_request", "detail": "query parameter 'no_ttl': unknown parameter"}
+    with node(Reply(400, json.dumps(unknown | {"outcome": "not_applied"}).encode()), written()) as fake:
+        bare = run_against(fake, "kv", "touch", "k")
+        assert (bare.exit_code, "--no-ttl" in bare.stderr, fake.requests) == (2, True, [])
+        assert run_against(fake, "kv", "touch", "k", "--no-ttl").exit_code == 0
+    assert [each.target.partition("?")[2] for each in fake.requests] == ["op=touch&no_ttl=true", "op=touch"]
 
 
 def test_key_can_be_written_with_a_ttl() -> None:
