@@ -131,7 +131,7 @@ def test_lost_values_are_listed_and_reverted_and_block_no_others(tmp_path: Path,
         site.restart(site.flags["n1"])
         with under_writes(site):
             site.alarm("values_lost")
-            assert "is incomplete: some of its values" in site.manual("raftkv backup create")
+            assert "is incomplete: some of its values" in site.manual("raftkv backup create", code=1)
             listed = site.manual("raftkv backup verify --from rados://raftkv/prod", code=1)
             lost = set(re.findall(r"(?m)^lost: (.*)", listed))
             assert {"first", "cold/0"} <= lost

@@ -214,10 +214,14 @@ def test_a_prune_for_another_cluster_spares_the_running_one(site):
 def test_a_store_from_the_environment_is_checked_against_the_cluster(site, tmp_path):
     other = Source(tmp_path, bucket=DirectoryBucket(tmp_path / "store"))
     other.archive(9)
-    for store, warns in ((other.store.url, True), (site.url("store"), False)):
-        words = ["backup", "status", "--endpoints", site.api_url("n1")]
-        result = CliRunner().invoke(cli, words, env={"RAFTKV_SNAPSHOTS": store})
-        assert (result.exit_code, "may back up elsewhere" in result.stderr) == (0, warns)
+    words = ["backup", "status", "--endpoints", site.api_url("n1")]
+    for store, options, code in (
+        (other.store.url, [], 2),
+        (other.store.url, ["--from", other.store.url], 0),
+        (site.url("store"), [], 0),
+    ):
+        result = CliRunner().invoke(cli, [*words, *options], env={"RAFTKV_SNAPSHOTS": store})
+        assert (result.exit_code, "may back up elsewhere" in result.stderr) == (code, bool(code))
 
 
 @pytest.mark.needs("root")

@@ -210,7 +210,9 @@ def test_adding_a_host_whose_name_is_taken_says_how_to_correct_a_typo(
 ) -> None:
     run("init", *THREE)
     monkeypatch.setattr("cluster.commands.setup.init._admit", lambda *_, yes: None)  # it needs running hosts
-    assert ("--replace kv3 kv3.example.org" in run("init", "--add", host).stderr) == warns
+    result = run("init", "--add", host)
+    assert ("--replace kv3 kv3.example.org" in result.stderr, result.exit_code) == (warns, 2 * warns)
+    assert run("init", "--add", host, "--yes").exit_code == 0
 
 
 @pytest.mark.parametrize("option", ["--remove", "--replace"])

@@ -73,7 +73,8 @@ def test_other_keys_are_reverted_while_large_values_are_unavailable(client, tmp_
 
     result = run_text(*revert)
 
-    assert (result.returncode, "0 changed, 1 deleted" in result.stderr) == (0, True)
+    assert (result.returncode, "0 changed, 1 deleted" in result.stderr) == (1, True)
+    assert list(client.list("later")) == []
     assert "could not check for lost large values" in result.stderr
 
 

@@ -60,7 +60,7 @@ async def test_too_many_keys_under_the_name_do_not_end_the_claim(client: Client)
             await client.txn(success=[Put(f"shop/lock/{i}/{j}", "") for j in range(100)])
         for method, arguments in WRITES.items():
             with pytest.raises(LockLost, match="fewer keys"):
-                await getattr(client, method)(*arguments, lock=lock)
+                await getattr(client, method)(*arguments, lock=lock, **OPTIONS.get(method, {}))
         assert lock.held
         await client.delete(f"shop/lock/{lock.lease}")  # This leaves exactly the limit.
         with pytest.raises(LockLost, match="nobody holds it"):

@@ -19,7 +19,6 @@ from cluster.backups.freshness import NODE_S
 from cluster.commands.backups.store_options import opened_store, store_option
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import exit_on_error
-from cluster.commands.wording import warn
 from cluster.local.backup_settings import local_store_variables
 from raftkv.backup.reading.recovery import Target
 from raftkv.client import ClientError, SyncClient
@@ -74,7 +73,9 @@ def locate_store(options: StoreOptions) -> StoreLocation:
         node = _read_status(options)
         return StoreLocation(store_of(node, options.flag), node["cluster_id"])
     if options.may_disagree:
-        running = _running_cluster_in(options.url, options.endpoints, min(options.timeout_s, NODE_S))
+        running = _running_cluster_in(
+            options.url, options.endpoints, min(options.timeout_s, NODE_S), options.flag
+        )
         return StoreLocation(options.url, running)
     return StoreLocation(options.url, cluster="")
 
@@ -93,8 +94,9 @@ def _read_status(options: StoreOptions) -> Mapping[str, Any]:
             raise
 
 
-def _running_cluster_in(url: str, endpoints: tuple[str, ...], timeout_s: float) -> str:
+def _running_cluster_in(url: str, endpoints: tuple[str, ...], timeout_s: float, flag: str) -> str:
     """Returns the id of the cluster at `endpoints` if it responds and has backups at `url`, or else "".
+    Raises UsageError if it may use another store.
 
     In a pod, RAFTKV_SNAPSHOTS names the cluster's own store. In a shell, it may be left from other work.
     """
@@ -103,13 +105,16 @@ def _running_cluster_in(url: str, endpoints: tuple[str, ...], timeout_s: float) 
             node = client.status()
     except (ClientError, click.UsageError):  # The store is most needed when the cluster is gone.
         return ""
+    if not node["cluster_id"]:  # The node is waiting for a cluster.
+        return ""
     with opened_store(url) as store:
-        is_there = node["cluster_id"] in store.clusters()
-    if not is_there or (node.get("archive") or {}).get("store") != store.url:
-        warn(
-            f"reading {store.url} because RAFTKV_SNAPSHOTS is set, but the cluster at "
-            f"{without_credentials(endpoints[0])} may back up elsewhere. To use that cluster's backup "
-            "store, unset the variable"
+        clusters = store.clusters()
+    is_there = node["cluster_id"] in clusters
+    if (node.get("archive") or {}).get("store") != store.url or (clusters and not is_there):
+        raise click.UsageError(
+            f"RAFTKV_SNAPSHOTS names {store.url}, but the cluster at {without_credentials(endpoints[0])} may "
+            f"back up elsewhere. To use the store in the variable, pass it with {flag}. To use the "
+            "cluster's, unset the variable"
         )
     return str(node["cluster_id"]) if is_there else ""
 

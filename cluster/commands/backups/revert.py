@@ -24,7 +24,6 @@ from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.writing import is_large
 from cluster.commands.output import output_option
 from cluster.commands.progress import ProgressCounter
-from cluster.commands.wording import WARNING_PREFIX
 from raftkv.backup.layout.lineage import original_of
 from raftkv.backup.reading.recovery import Target
 from raftkv.backup.tiered.copying import read_pieces
@@ -79,13 +78,17 @@ def revert(request: BulkChange, store_options: StoreOptions, target: Target) -> 
             )
         backup = Backup(recovered.machine, objects)
         # This slow step comes first, because a key that is written after the comparison is not reverted.
-        lost = asyncio.run(_find_lost_values(request, backup)) if _checks_values(request, objects) else []
+        lost, failure = list[Difference](), None
+        if _checks_values(request, objects):
+            lost, failure = asyncio.run(_find_lost_values(request, backup))
         plan = request.compare(backup)
         differing = {*plan.leased_keys, *(write.key for write in plan.writes)}
         for difference in lost:
             if difference.key not in differing:
                 plan.consider(difference)
         request.run_plan(plan, backup)
+    if failure is not None:
+        raise click.ClickException(f"could not check for lost large values, so run this again: {failure}")
 
 
 def _checks_values(request: BulkChange, source: Objects) -> bool:
@@ -100,9 +103,12 @@ def _checks_values(request: BulkChange, source: Objects) -> bool:
     return not is_own_store or request.keys.key is not None or "values_lost" in alarms
 
 
-async def _find_lost_values(request: BulkChange, backup: Backup) -> list[Difference]:
-    """A comparison sees only the checksum of a large value, which still matches after the value is lost."""
-    lost = []
+async def _find_lost_values(
+    request: BulkChange, backup: Backup
+) -> tuple[list[Difference], ClientError | None]:
+    """A comparison sees only the checksum of a large value, which still matches after the value is lost.
+    Also returns the error that ended the search, if any."""
+    lost: list[Difference] = []
     large = filter(is_large, backup.items(request.keys.start, request.keys.end))
     async with request.connect() as client:
         with ProgressCounter("read", "large values") as progress:
@@ -113,9 +119,8 @@ async def _find_lost_values(request: BulkChange, backup: Backup) -> list[Differe
                         if same_content(current, item) and await _is_lost(client, item.key):
                             lost.append(Difference(current, item))
                 except ClientError as error:  # The other keys can be reverted while the store is down.
-                    progress.report(f"{WARNING_PREFIX}could not check for lost large values: {error}")
-                    break
-    return lost
+                    return lost, error
+    return lost, None
 
 
 async def _is_lost(client: Client, key: Key) -> bool:

@@ -510,7 +510,7 @@ def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[st
             "that cluster is permanently lost too, add --assume-lost"
         )
     except Fatal as error:
-        warn(str(error))
+        yield str(error)  # The record of a replacement is unreadable. The error says what to do.
 
 
 def _unaccepted_loss(

@@ -423,8 +423,9 @@ def add_host(directory: ClusterDirectory, host: str, new: _NewHosts, *, yes: boo
         # Often the same machine, whose domain was mistyped the first time.
         warn(
             f"{label} is the member at {before.hosts[label]}, so this one is named {name}. "
-            f"If that host was mistyped, use --remove {name}, and then --replace {label} {host}"
+            f"If that host was mistyped, use --replace {label} {host}"
         )
+        confirm(f"Add {name} as another member?", yes=yes)
     _admit(directory, plan, name, new, yes=yes)
     _print_outdated_hosts(directory, plan.without(name))
 

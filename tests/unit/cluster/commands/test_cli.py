@@ -537,7 +537,7 @@ def test_list_is_plain_without_a_terminal_and_json_on_request() -> None:
         assert plain.stdout.splitlines() == [
             "key\trevision\tversion\tbytes\tvalue",
             "a\t2\t2\t7\tone\\ntwo",
-            "b\t3\t1\t2\t<2 bytes>",
+            "b\t3\t1\t2\t\\u0000\\xff",
         ]
         assert "prefix=a%2Fb" in fake.requests[0].target
         as_json = run_against(fake, "kv", "list", "-o", "json")
