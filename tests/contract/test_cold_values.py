@@ -106,6 +106,8 @@ async def rest_transcript(node):
         assert reply.status < 400 or (target, reply.status) == ("/v1/locks/lock", 409), (target, reply.body)
         headers = {name: text for name, text in reply.headers.items() if name not in ("date", "request-id")}
         body = reply.body if reply.status < 400 else reply.json["holder"]
+        if target == "/v1/export":  # The remaining times, and so the checksum, depend on the clock.
+            body = [line | {"expires_in_ms": 0} for line in reply.lines[:-1]]
         transcript.append((method, target, reply.status, headers if reply.status < 400 else None, body))
     changes = node.service.machine.revision - FLOOR
     for query in ("", "&previous=true", "&previous=true&types=delete"):

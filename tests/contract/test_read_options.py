@@ -30,10 +30,11 @@ async def transact(http, **body):
 
 
 async def test_every_read_shows_every_field_of_an_item(http):
+    exported = (await http("GET", "/v1/export")).lines[0]
     shown = [
         (await http("GET", "/v1/kv/a?format=json")).json,
         (await http("GET", "/v1/kv")).json["items"][0],
-        (await http("GET", "/v1/export")).lines[0],
+        {name: field for name, field in exported.items() if name not in ("op", "expires_in_ms")},
         (await http("GET", "/v1/history")).json["changes"][0],
         (await http("POST", "/v1/batch", b'{"op": "get", "key": "a"}')).json,
         (await transact(http, success=[{"get": {"prefix": "a"}}]))["responses"][0]["items"][0],
@@ -145,6 +146,7 @@ async def test_small_steps_lose_no_lease_and_no_key(node, http, monkeypatch):
     for lease in range(14, 19):
         await write(node, GrantLease(600_000, lease))
         await write(node, LeasedPut(b"k%d" % lease, b"", lease=14))
+    monkeypatch.setattr(node.consensus, "lease_left_ms", lambda lease: 1000)
     export = (await http("GET", "/v1/export?prefix=k")).lines
     monkeypatch.setattr(reader, "PER_STEP", 2)
     monkeypatch.setattr(ranges, "EXPORT_ITEMS", 2)

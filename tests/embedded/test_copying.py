@@ -325,7 +325,7 @@ def test_the_json_of_an_expiring_key_is_a_valid_batch_line(raftkv_node) -> None:
     raftkv_node.client.put("session", "x", ttl_s=1000)
     line = run_text("kv", "get", "session", "-o", "json").stdout
     assert post(line.replace("session", "saved")) == 201
-    assert raftkv_node.client.get_item("saved").lease is None
+    assert raftkv_node.client.get_item("saved").lease is not None
     assert post('{"key":"new","value":"x","expires_in_ms":1000}') == 400
 
 

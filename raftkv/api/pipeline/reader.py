@@ -31,6 +31,7 @@ from raftkv.api.pipeline.request import KeyAccess, Request
 from raftkv.errors import Forbidden
 from raftkv.kv import record
 from raftkv.kv.glob import Glob
+from raftkv.kv.history.changes import lease_of
 from raftkv.kv.image import Image
 from raftkv.kv.leases import Lease
 from raftkv.kv.machine import Machine
@@ -359,6 +360,15 @@ class PrefixView(RangeView):
         self.recheck()
         request = self._request
         return request.service.exports.image(self.start, request.client, request.connection)
+
+    def expires_in_ms(self, key: Key, lease: int) -> int | None:
+        """Returns the time that an exported key has left. If its lease has ended since the export began, the
+        key's current state decides: 0 if it is gone, and None if it has become permanent."""
+        left_ms = self._request.service.consensus.lease_left_ms
+        if (remaining_ms := left_ms(lease)) is not None:
+            return remaining_ms
+        current = self.lookup(key)
+        return 0 if current is None else left_ms(lease_of(current))
 
     def locks(self) -> LockSearch:
         return LockSearch(self.machine.items, self.start, partial(time_slices.take_for_scan, self._request))

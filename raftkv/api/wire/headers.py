@@ -61,6 +61,7 @@ HEADERS = {
         "Tracestate",
     )
 }
+OLD_CLIENT = "from 0.11.0"  # a mark among the headers, which no header name can equal
 # An invalid trace or range header is ignored instead of failing the request. So repeating one must not fail
 # the request either, and they are among the `LIST_HEADERS`, whose values are joined.
 TRACE_HEADERS = {"Traceparent", "Tracestate"}
@@ -84,6 +85,8 @@ def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
     for raw_name, raw_value in raw:
         name = HEADERS.get(raw_name.lower())
         if name is None:
+            if raw_value == b"raftkv-python":  # Only the client of 0.11.0 sends this, as its User-Agent.
+                headers[OLD_CLIENT] = ""
             continue
         if not raw_value.isascii() and name not in RANGE_HEADERS:
             if name in TRACE_HEADERS or name in METADATA_HEADERS:

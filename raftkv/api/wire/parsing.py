@@ -25,6 +25,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge, KeyTooLarge, LimitExceeded, ValueTooLarge
 from raftkv.kv.glob import Glob
 from raftkv.kv.operations.parameter import Parameter
+from raftkv.model import TTL_MS_MIN
 from raftkv.system.durations import parse_duration
 
 LimitError = TypeVar("LimitError", bound=LimitExceeded)
@@ -37,7 +38,6 @@ IN_BASE64 = {f"{name}_base64": name for name in ("key", "prefix", "start", "end"
 _BAD_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _ABSOLUTE_FORM = re.compile(rb"https?://[^/?]*", re.IGNORECASE)
 
-TTL_MS_MIN = 100
 _DAY_MS = 86_400_000
 TTL_MS_MAX = 10 * 365 * _DAY_MS
 _LEASE = re.compile(r"[0-9A-Fa-f]{1,16}")

@@ -208,8 +208,8 @@ ROUTES: tuple[Route, ...] = (
         "GET /v1/export",
         "Export keys from one consistent revision",
         {
-            200: "One item per line, in key order. The last line contains `_end`, `count`, `revision` and "
-            "`sha256`."
+            200: "One item per line, in key order. A key that expires has `expires_in_ms`. The last line "
+            'contains `_end`, `count`, `revision` and `sha256`, and the first announces it with `"op":"put"`.'
         },
         access="read_range",
         parameters=(query.PREFIX, *query.FRESHNESS),

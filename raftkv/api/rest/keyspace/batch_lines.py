@@ -4,6 +4,7 @@
     {"op": "incr", "key": "a", "by": 2}      any other operation on one key
 
 An export is a valid batch. So a put may have an item's revisions, which are ignored, as is the `_end` line.
+The time that an exported item had left becomes its TTL.
 
 The body is split as it arrives, in bounded memory. A line above the size limit is discarded, and becomes a
 `TooLongLine`. So it fails alone, and the lines after it keep their numbers.
@@ -40,6 +41,7 @@ from raftkv.kv.long_lived import TTL_MS_MAX
 from raftkv.kv.operations import Fenced, Get, KeyWrites, LeasedPut, Put
 from raftkv.kv.operations.operation import Condition, KeyWrite
 from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.model import TTL_MS_MIN
 from raftkv.service.lock_queue import lock_prefix
 
 PIECE_BYTES_MIN = 4 << 10  # smaller pieces of an unfinished line are joined, since each has an overhead
@@ -140,7 +142,6 @@ def _line_body(name: str) -> type[msgspec.Struct]:
         members += [Member("lock", Text), Member("token", Number), Member("idempotency_ttl", Ttl)]
     if kind is Put:  # lines of an export are puts as well, with more members
         members += [Member(field, Number) for field in ("create_revision", "mod_revision", "version")]
-        # From `raftkv kv get -o json`; ignored, like an exported item's lease.
         members += [Member("expires_in_ms", Number)]
         return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(KeyBody,))
     op = ("op", Literal[name])
@@ -210,6 +211,8 @@ def parse_line(line: bytes, limits: Limits) -> Line:
     is_exported = getattr(body, "mod_revision", UNSET) is not UNSET
     if is_exported:
         body.lease = UNSET  # an export names a lease of the cluster that it came from
+        if body.expires_in_ms is not UNSET and body.ttl is UNSET:
+            body.ttl = f"{max(body.expires_in_ms, TTL_MS_MIN)}ms"
     elif getattr(body, "expires_in_ms", UNSET) is not UNSET:
         raise BadRequest("line.expires_in_ms: only an exported item has it; to make a key expire, use ttl")
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)

@@ -25,7 +25,7 @@ from raftkv.api.pipeline.reads import has_changed, name_cluster, not_changed, re
 from raftkv.api.pipeline.request import Request, Streamed, bounded, no_body
 from raftkv.api.pipeline.writes import write
 from raftkv.api.rest.schemas import keys as schemas
-from raftkv.api.wire.headers import wants_ndjson
+from raftkv.api.wire.headers import OLD_CLIENT, wants_ndjson
 from raftkv.api.wire.responses import (
     NDJSON,
     Response,
@@ -42,7 +42,7 @@ from raftkv.kv.glob import Glob
 from raftkv.kv.operations import DeletePrefix, DeleteRange
 from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.kv.prefixes import prefix_end
-from raftkv.model import key_fields
+from raftkv.model import EXPORT_ANNOUNCEMENT, EXPORT_METADATA, key_fields
 from raftkv.service.reads.scans import EXAMINED_KEYS_MAX, FOLDED, Selection, select_matches
 
 EXPORT_ITEMS = 250  # A page of this many items blocks the event loop for 0.7 ms.
@@ -284,10 +284,14 @@ async def export(request: Request) -> Streamed:
     await no_body(request)
     await read_barrier(request)
     request.service.exports.check_count(request.client, request.connection)
-    return Streamed(Response(200, content_type=NDJSON), export_lines(request, keys))
+    # `raftkv kv export` of 0.11.0 drops the end line, so its files would look truncated.
+    announces_end = OLD_CLIENT not in request.headers
+    return Streamed(Response(200, content_type=NDJSON), export_lines(request, keys, announces_end))
 
 
-async def export_lines(request: Request, keys: PrefixView) -> AsyncIterator[bytes]:
+async def export_lines(
+    request: Request, keys: PrefixView, announces_end: bool = True
+) -> AsyncIterator[bytes]:
     """Yields all items, page by page, as they were when the first line was requested."""
     digest = hashlib.sha256()
     count = 0
@@ -297,7 +301,14 @@ async def export_lines(request: Request, keys: PrefixView) -> AsyncIterator[byte
                 list(page.records), stream_deadline(), keep=False
             )
             request.recheck_rights()
-            lines = encode_lines(envelopes(zip(page.keys, records, strict=True)))
+            items = envelopes(zip(page.keys, records, strict=True))
+            for key, item in zip(page.keys, items, strict=True):
+                if isinstance(item, dict) and "lease" in item:
+                    left_ms = keys.expires_in_ms(key, int(item["lease"], 16))
+                    item |= {} if left_ms is None else {"expires_in_ms": left_ms}
+            lines = encode_lines(items)
+            if announces_end and not count:
+                lines = lines.replace(EXPORT_METADATA, EXPORT_ANNOUNCEMENT, 1)
             digest.update(lines)
             count += len(page)
             yield lines
