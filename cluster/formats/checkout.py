@@ -14,7 +14,7 @@ from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
 
-from cluster.formats.records import Omitted, Placeholder, Unchecked, Warn
+from cluster.formats.records import Doubt, MaybeOmitted, Report, SuspectValue
 from raftkv.client.encoding import key_text
 
 GIT_TIMEOUT_S = 60.0
@@ -76,27 +76,25 @@ def is_submodule(folder: Path) -> bool:
     return False
 
 
-def check_index(root: Path, key_of: Callable[[str], str], warn: Warn) -> None:
-    """Warns of the faults that only the Git index shows, such as a conflict in a binary file."""
-    for entry in _read_index(root, warn):
+def check_index(root: Path, key_of: Callable[[str], str], report: Report) -> None:
+    """Reports the faults that only the Git index shows, such as a conflict in a binary file."""
+    for entry in _read_index(root, report):
         fields, _, raw_name = entry.partition(b"\t")
         status, mode, _, stage = fields.split()
         name, path = key_text(raw_name), root / os.fsdecode(raw_name)
         if stage != b"0":
-            problem = f"file {name!r} {CONFLICT} and run `git add`"
-            warn(Placeholder(problem, key_of(name)))
-            warn(Omitted(problem, key_of(name)))  # The file may be missing, or have only one side's content.
+            report(Doubt(f"file {name!r} {CONFLICT} and run `git add`"))
         elif status == b"S" and not path.exists():
             problem = f"the sparse checkout omits {name!r}; run `git sparse-checkout disable`"
-            warn(Omitted(problem, key_of(name), is_common=True))
-            warn(Omitted(problem, f"{name}/", is_common=True))  # It may be a link to a directory.
+            report(MaybeOmitted(problem, key_of(name)))
+            report(MaybeOmitted(problem, f"{name}/"))  # It may be a link to a directory.
         elif mode == _SUBMODULE_MODE and not any(path.glob("*")):
-            # A job may remove the folder. If it is empty and `.gitmodules` names it, the reader warns too.
-            warn(Omitted(f"{name!r} {UNFETCHED}", f"{name}/", is_common=True))
+            # A job may remove the folder. If it is empty and `.gitmodules` names it, the reader rejects it.
+            report(MaybeOmitted(f"{name!r} {UNFETCHED}", f"{name}/"))
         elif mode == _LINK_MODE and not path.is_symlink() and _names_a_file(path):
             problem = f"the symbolic link {name!r} was checked out as text; set core.symlinks"
-            warn(Placeholder(problem, key_of(name)))
-            warn(Omitted(problem, f"{name}/", is_common=True))
+            report(SuspectValue(problem, key_of(name)))
+            report(MaybeOmitted(problem, f"{name}/"))
 
 
 def _names_a_file(path: Path) -> bool:
@@ -104,7 +102,7 @@ def _names_a_file(path: Path) -> bool:
     return bool(target) and os.path.exists(path.parent / target)
 
 
-def _read_index(root: Path, warn: Warn) -> list[bytes]:
+def _read_index(root: Path, report: Report) -> list[bytes]:
     repository = next(filter(os.path.exists, (folder / ".git" for folder in (root, *root.parents))), None)
     if repository is None:
         return []
@@ -123,8 +121,8 @@ def _read_index(root: Path, warn: Warn) -> list[bytes]:
         cause = " ".join(listed.stderr.decode(errors="replace").split()) or f"exit code {listed.returncode}"
     except (OSError, subprocess.TimeoutExpired) as error:
         cause = str(error)
-    problem = f"Git could not check whether the checkout is complete ({cause})"
-    warn(Unchecked(problem) if _may_be_sparse(repository) else f"warning: {problem}")
+    if _may_be_sparse(repository):
+        report(MaybeOmitted(f"Git could not check whether the checkout is complete ({cause})"))
     return []
 
 

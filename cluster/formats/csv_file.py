@@ -4,7 +4,8 @@ The delimiter is the one that splits the header row. Titles above the header and
 
 An export has the columns of `_EXPORT_HEADER`. `encoding` is `base64` if the value is binary, and `base64-key`
 if both the key and the value are encoded. A cell that a spreadsheet would evaluate or reformat (`=1+1`,
-`007`, `1/2`) begins with an apostrophe. An import removes it only from files with that header.
+`007`, `1/2`) begins with an apostrophe. An import removes it from files with that header. If columns have
+been deleted or renamed, the apostrophe may also be part of the value, and the user's `--dialect` decides.
 """
 
 from __future__ import annotations
@@ -18,7 +19,18 @@ from dataclasses import dataclass
 from itertools import islice
 from textwrap import shorten
 
-from cluster.formats.records import Entry, FormatError, Omitted, Record, Warn, as_text, decode_base64, put
+from cluster.formats.records import (
+    Ambiguous,
+    Doubt,
+    Entry,
+    FormatError,
+    MaybeOmitted,
+    Record,
+    Report,
+    as_text,
+    decode_base64,
+    put,
+)
 from cluster.formats.streams import DOCUMENT_BYTES_MAX
 from raftkv.client.encoding import key_bytes, key_text
 
@@ -86,7 +98,7 @@ def _explain_missing_columns(text: str) -> str:
     )
 
 
-def read(text: str, warn: Warn) -> Iterator[Record]:
+def read(text: str, report: Report, dialect: str | None) -> Iterator[Record]:
     header = find_header(text)
     if header is None:
         raise FormatError(_explain_missing_columns(text))
@@ -94,18 +106,38 @@ def read(text: str, warn: Warn) -> Iterator[Record]:
     used = [name for name in named if name in (header.key_column, *_EXPORT_HEADER)]
     if len(set(used)) < len(used):
         raise FormatError(f"the CSV header in line {header.line} has a duplicate column")
-    if ignored := [name for name in named if name not in used]:
-        warn(f"these CSV columns are not imported: {', '.join(ignored)}")
     csv.field_size_limit(DOCUMENT_BYTES_MAX)
-    _check_titles(text, header, warn)
+    _check_titles(text, header, report)
+    has_guards = header.is_exported if dialect is None else dialect == "spreadsheet"
     for location, cells in _rows(text, header):
         row = dict(zip(header.columns, cells, strict=False))
-        if header.is_exported:
+        if dialect is None:
+            _check_unambiguous(location, row[header.key_column], row["value"], has_guards=has_guards)
+        if has_guards:
             row = {name: cell.removeprefix("'") for name, cell in row.items()}
         yield _record(location, row[header.key_column], row)
 
 
-def _check_titles(text: str, header: Header, warn: Warn) -> None:
+def _check_unambiguous(location: str, key: str, value: str, *, has_guards: bool) -> None:
+    if not has_guards and (_looks_guarded(key) or _looks_guarded(value)):
+        raise Ambiguous(
+            f"{location} has a cell that begins with an apostrophe; pass --dialect spreadsheet if that only "
+            "marks text, as in an export, or --dialect plain if it is part of the cell"
+        )
+    # An export guards leading whitespace, but not trailing whitespace.
+    if key != (key.lstrip() if has_guards else key.strip()):
+        raise Ambiguous(
+            f"the key {key!r} in {location} begins or ends with whitespace; remove it, or pass --dialect "
+            f"{'spreadsheet' if has_guards else 'plain'} to keep it"
+        )
+
+
+def _looks_guarded(cell: str) -> bool:
+    is_quoted = re.fullmatch("'[^']*'", cell)
+    return cell.startswith("'") and not is_quoted and _protect_from_spreadsheet(cell[1:]) == cell
+
+
+def _check_titles(text: str, header: Header, report: Report) -> None:
     """Sorting a file moves its header down, so the rows above it may be data.
 
     A row that reads like prose, has no value, is wider than the header or is set off by an empty row passes
@@ -118,7 +150,7 @@ def _check_titles(text: str, header: Header, warn: Warn) -> None:
         key, value = row.get(header.key_column), row.get("value")
         if not key or value is None:
             continue
-        warning = (
+        problem = (
             f"row {number} ({key!r}) is above the CSV header in line {header.line}, so it is not imported; "
             "move the header to the top, or remove the row"
         )
@@ -127,14 +159,14 @@ def _check_titles(text: str, header: Header, warn: Warn) -> None:
         is_wider = any(map(str.strip, cells[header.width :]))
         is_set_off = not all(map(any, rows[number:]))
         is_title = not has_data or is_prose or is_wider or is_set_off
-        if has_data and is_title:
-            warn(warning)
         if header.is_exported:
             key = key.removeprefix("'")
         if row.get("encoding") == "base64-key":
             key = key_text(decode_base64(key, f"the key in row {number}"))
-        advice = "" if is_title else ". If it is a title, add an empty line below it"
-        warn(Omitted(warning + advice, key, is_common=is_title))
+        if is_title:
+            report(MaybeOmitted(problem, key))
+        else:
+            report(Doubt(f"{problem}. If it is a title, add an empty line below it"))
 
 
 def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:

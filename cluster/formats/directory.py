@@ -1,8 +1,8 @@
 """A directory: each file is a key, and its bytes are the value.
 
 Not every key is a safe path: consider `../x`, `/etc/x`, `a` beside `a/b`, or `A` beside `a` on macOS. An
-export gives such a file another name, and records its key in a manifest, along with content types. Neither
-an export nor an import ever leaves the directory.
+export gives such a file another name, and records its key in a manifest, along with content types and
+expiries. Neither an export nor an import ever leaves the directory.
 """
 
 from __future__ import annotations
@@ -27,14 +27,13 @@ import msgspec
 from cluster.formats import checkout
 from cluster.formats.records import (
     FILE_BYTES_MAX,
+    Doubt,
     Entry,
     FormatError,
-    Omitted,
-    Placeholder,
+    MaybeOmitted,
     Record,
+    Report,
     SuspectValue,
-    Unchecked,
-    Warn,
     put,
 )
 from raftkv.client.encoding import key_bytes, key_text
@@ -47,16 +46,19 @@ PATH_BYTES_MAX = 600  # Leaves space for the directory's own path below macOS's 
 DEPTH_MAX = 32  # The rest of a deeper key becomes part of its file's name.
 
 _METADATA = {".git", ".hg", ".svn", ".ds_store", MANIFEST}
+# Kubernetes keeps the files of a mounted ConfigMap in these folders, and links to them.
+_CONFIG_MAP_FOLDER = re.compile(r"\.\.(data(_tmp)?|[0-9]{4}_.*)")
 # Control characters, both kinds of slashes, and the surrogates that stand for bytes which are not UTF-8.
 _UNSAFE = re.compile("[\x00-\x1f\x7f/\\\\\ud800-\udfff]")
 
 
-class _Original(msgspec.Struct):
+class _Original(msgspec.Struct, omit_defaults=True):
     """What the manifest records about one file."""
 
     key: str
     content_type: str = DEFAULT_CONTENT_TYPE
     sha256: str = ""  # It is set if the stored value itself looks like a file of a broken checkout.
+    expires_in_ms: int | None = None
 
 
 class Manifests:
@@ -76,12 +78,12 @@ class Manifests:
         return name.removesuffix(MANIFEST) if Path(name).name == MANIFEST else self.original(name).key
 
 
-def read(root: Path, warn: Warn) -> Iterator[Record]:
+def read(root: Path, report: Report) -> Iterator[Record]:
     """Reads one file at a time. Raises OSError or FormatError."""
     root = root.resolve()
     manifests = Manifests(root)
     names: dict[str, str] = {}  # Maps each key to its file.
-    for path in _files(root, folder=root, ancestors=(root,), warn=warn):
+    for path in _files(root, folder=root, ancestors=(root,), report=report):
         name = key_text(os.fsencode(path.relative_to(root)))
         original = manifests.original(name)
         other = names.setdefault(original.key, name)
@@ -99,9 +101,8 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
                 record = put(location, original.key, file.read(), original.content_type)
                 problem = _problem(record.operation["value"])
         if problem and _digest(path) != original.sha256:
-            kind = SuspectValue if problem == checkout.CONFLICT else Placeholder
-            warn(kind(f"{location} {problem}", original.key))
-        yield record
+            report(SuspectValue(f"{location} {problem}", original.key))
+        yield record._replace(expires_in_ms=original.expires_in_ms)
 
 
 def _problem(data: bytes | mmap.mmap) -> str | None:
@@ -136,13 +137,11 @@ def _read_manifest(root: Path, name: str) -> dict[str, _Original]:
         raise FormatError(f"{name} is damaged: {error}") from None
 
 
-def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) -> Iterator[Path]:
+def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], report: Report) -> Iterator[Path]:
     """Follows symbolic links within `root`. `ancestors` has the real paths so far, to detect a cycle."""
     for path in sorted(folder.iterdir()):
         name = str(path.relative_to(root))
         if _is_metadata(path.name):
-            if path.name != MANIFEST:
-                warn(f"skipped {name!r}")
             continue
         target = Path(os.path.realpath(path))
         if not target.is_relative_to(root):
@@ -153,21 +152,18 @@ def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) ->
             if all(_is_metadata(child.name) for child in path.iterdir()):
                 prefix = key_text(os.fsencode(name)) + "/"
                 if checkout.is_submodule(target):
-                    warn(Omitted(f"{name!r} {checkout.UNFETCHED}", prefix))
+                    report(Doubt(f"{name!r} {checkout.UNFETCHED}"))
                 else:  # Its files may have been removed on purpose, or be on a volume that is not mounted.
-                    warn(Unchecked(f"the directory {name!r} is empty", prefix, is_common=True))
-            yield from _files(root, path, (*ancestors, target), warn)
+                    report(MaybeOmitted(f"the directory {name!r} is empty", prefix))
+            yield from _files(root, path, (*ancestors, target), report)
         elif path.is_file():
             yield path
         else:
-            problem = f"skipped {name!r}, which is not a regular file"
-            warn(problem)
-            warn(Omitted(problem, is_common=True))
+            report(MaybeOmitted(f"{name!r} is not a regular file"))
 
 
 def _is_metadata(name: str) -> bool:
-    """Kubernetes keeps the files of a mounted ConfigMap in `..data`, and links to them."""
-    return name.lower() in _METADATA or name.startswith("..")
+    return name.lower() in _METADATA or bool(_CONFIG_MAP_FOLDER.fullmatch(name))
 
 
 def write(entries: Sequence[Entry], root: Path) -> None:
@@ -187,10 +183,10 @@ def write(entries: Sequence[Entry], root: Path) -> None:
                 else:
                     entry.copy_to(file)
             problem = _problem(entry.value) if entry.copy_to is None else _file_problem(path)
-            if problem or name != entry.key or entry.content_type != DEFAULT_CONTENT_TYPE:
-                manifest[name] = {"key": entry.key, "content_type": entry.content_type}
-            if problem:
-                manifest[name]["sha256"] = _digest(path)
+            digest = _digest(path) if problem else ""
+            original = _Original(entry.key, entry.content_type, digest, entry.expires_in_ms)
+            if original != _Original(name):
+                manifest[name] = msgspec.to_builtins(original)
         if manifest:
             (partial / MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n")
         partial.replace(root)
@@ -230,7 +226,7 @@ def _segments(key: str) -> tuple[str, ...]:
 
 def _safe_name(segment: str) -> str:
     name = _UNSAFE.sub("_", segment).encode()[:NAME_BYTES_MAX].decode(errors="ignore")
-    return "_" + name if name in ("", ".") or _is_metadata(name) else name
+    return "_" + name if name in ("", ".") or name.startswith("..") or _is_metadata(name) else name
 
 
 def _fold(path: str) -> str:

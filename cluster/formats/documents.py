@@ -20,7 +20,7 @@ from cluster.formats import (
     toml_file,
     yaml_file,
 )
-from cluster.formats.records import Ambiguity, FormatError, Record, SuspectValue, Warn, unique
+from cluster.formats.records import Ambiguous, Doubt, FormatError, Record, Report, SuspectValue, unique
 from cluster.formats.streams import check_size
 from raftkv.client.encoding import bytes_of
 from raftkv.system.text_files import NotText, normalize_newlines
@@ -55,43 +55,43 @@ class Document(NamedTuple):
 
 
 def read_document(
-    chunks: Iterator[bytes], first_line: bytes, suggested: str | None, choices: Choices, warn: Warn
+    chunks: Iterator[bytes], first_line: bytes, suggested: str | None, choices: Choices, report: Report
 ) -> Document:
     """`suggested` is the format that the file's name suggests. Raises FormatError or NotText."""
     format = choices.format or (None if suggested == "ini" else suggested)
     text = _decode(chunks)
     if not format and text.startswith(env_file.HEADER):
         format = "env"
+    if format in ("consul", "etcd") and first_line.startswith(b"-"):  # a list of their records
+        format = "yaml"
     if format:
-        records = unique(_parse(text, format, choices, warn))
+        records = unique(_parse(text, format, choices, report))
     else:
-        parsed = _detect_format(text, first_line.decode(), choices, warn)
-        format, records = parsed.format, parsed.records
+        format, records, doubts = _detect_format(text, first_line.decode(), choices)
         if suggested == "ini" and format in ("env", "toml") and _DIFFERS_IN_INI.search(text):
-            warn(Ambiguity(f"{_NO_INI}; it is valid as {format}, which --format {format} confirms"))
+            raise Ambiguous(f"{_NO_INI}; to read it as {format}, pass --format {format}")
+        for doubt in doubts:
+            report(doubt)
     if choices.document is not None and format not in ("yaml", "properties"):
         raise FormatError("--document is only for YAML and .properties files")
-    for record in records:
-        if record.key != record.key.strip():
-            warn(f"the key {record.key!r} begins or ends with whitespace")
     if conflicts := checkout.conflicts(text.encode()):
-        _warn_of_conflicts(conflicts, records, warn)
+        _report_conflicts(conflicts, records, report)
     return Document(records, _describe(format, text, records, choices))
 
 
-def _warn_of_conflicts(conflicts: set[bytes], records: list[Record], warn: Warn) -> None:
+def _report_conflicts(conflicts: set[bytes], records: list[Record], report: Report) -> None:
     """A conflict can be valid syntax. Unless it lies within one value, any record may be part of it."""
     values = {record.key: bytes_of(record.operation.get("value", "")) for record in records}
     marked = [record for record in records if "<<<<<<<" in record.key or b"<<<<<<<" in values[record.key]]
     for record in marked:
         if record.key.startswith("<<<<<<<"):  # Unlike a value, a key is never meant to be a marker.
             raise FormatError(f"{record.location} {checkout.CONFLICT}")
-        warn(SuspectValue(f"{record.location} {checkout.CONFLICT}", record.key))
+        report(SuspectValue(f"{record.location} {checkout.CONFLICT}", record.key))
     # Code blocks count too. In the file, a fence that begins a value follows its key, and is not recognized.
     contained = (checkout.conflicts(value.replace(b"```", b"")) for value in values.values())
     if marked and conflicts.difference(*contained):
         for key in values:
-            warn(SuspectValue(f"{marked[0].location} {checkout.CONFLICT}", key))
+            report(SuspectValue(f"{marked[0].location} {checkout.CONFLICT}", key))
 
 
 def _describe(format: str, text: str, records: list[Record], choices: Choices) -> str:
@@ -101,7 +101,9 @@ def _describe(format: str, text: str, records: list[Record], choices: Choices) -
         return f".env in the {choices.dialect or 'dotenv'} dialect"
     if format == "csv" and (header := csv_file.find_header(text)):
         return f"CSV separated by {header.delimiter!r}, with keys in the column {header.key_column!r}"
-    return "Java's .properties" if format == "properties" else format.upper()
+    return (
+        "Java's .properties, where quotes are part of a value" if format == "properties" else format.upper()
+    )
 
 
 def _decode(chunks: Iterator[bytes]) -> str:
@@ -117,20 +119,20 @@ def _decode(chunks: Iterator[bytes]) -> str:
         raise NotText(data.count(b"\n", 0, error.start) + 1, "utf-8") from None
 
 
-def _parse(text: str, format: str, choices: Choices, warn: Warn) -> Iterator[Record]:
+def _parse(text: str, format: str, choices: Choices, report: Report) -> Iterator[Record]:
     match format:
         # Quoted values of CSV and .env may contain carriage returns, so these readers get the text unchanged.
         case "csv":
-            return csv_file.read(text, warn)
+            return csv_file.read(text, report, choices.dialect)
         case "env":
-            return env_file.read(text, warn, choices.dialect)
+            return env_file.read(text, choices.dialect)
         case "properties":
-            return properties_file.read(normalize_newlines(text), warn, choices.document)
+            return properties_file.read(normalize_newlines(text), choices.document)
         case "yaml":
-            return yaml_file.read(normalize_newlines(text), warn, choices.document)
+            return yaml_file.read(normalize_newlines(text), report, choices.document, choices.format)
         case "toml":
             return toml_file.read(normalize_newlines(text))
-    return json_file.read(normalize_newlines(text), warn, choices.format)
+    return json_file.read(normalize_newlines(text), report, choices.format)
 
 
 class _Interpretation(NamedTuple):
@@ -138,66 +140,55 @@ class _Interpretation(NamedTuple):
 
     format: str
     records: list[Record]
-    warnings: list[str]
-
-    @property
-    def is_ambiguous(self) -> bool:
-        return any(isinstance(warning, Ambiguity) for warning in self.warnings)
+    doubts: list[Doubt]
 
     def agrees_with(self, other: _Interpretation) -> bool:
         return [record.content for record in self.records] == [record.content for record in other.records]
 
 
-def _detect_format(text: str, first_line: str, choices: Choices, warn: Warn) -> _Interpretation:
-    """Parses the text in each format that it may be in. Raises FormatError if none fits."""
+def _detect_format(text: str, first_line: str, choices: Choices) -> _Interpretation:
+    """Parses the text in each format that it may be in. Raises FormatError unless those that fit agree."""
     candidates = _candidates(text, first_line)
-    by_format: dict[str, _Interpretation] = {}
-    errors: list[FormatError] = []
+    if choices.document is not None and "properties" in candidates:
+        return _interpret(text, "properties", choices)
+    fitting: list[_Interpretation] = []
+    errors: dict[str, FormatError] = {}
     for format in candidates:
-        warnings: list[str] = []
         try:
-            by_format[format] = _Interpretation(
-                format, unique(_parse(text, format, choices, warnings.append)), warnings
-            )
+            fitting.append(_interpret(text, format, choices))
         except FormatError as error:
-            errors.append(error)
-    if len(errors) == len(candidates) == 1:
-        if candidates == ["toml"]:  # It begins with a [section], so it is probably an INI file.
-            raise FormatError(f"{errors[0]}; {_NO_INI}")
-        raise errors[0]
-    java = by_format.pop("properties", None)  # Any text is valid in this format, so that is no evidence.
-    if not by_format:
-        causes = "".join(f"; {error}" for error in errors)
-        advice = (
-            "if it is a Java properties file, pass --format properties"
-            if java
-            else "specify the format with --format"
-        )
-        raise FormatError(f"its format is not recognized{causes}; {advice}")
-    return _choose_interpretation(by_format, java, warn)
+            errors[format] = error
+    # Any text is valid as Java properties, so that alone is no evidence.
+    is_recognized = any(parsed.format != "properties" for parsed in fitting)
+    for format, error in errors.items():
+        # To a reader of .env, the line between two of Spring Boot's profiles is only a comment.
+        if isinstance(error, Ambiguous) and (format == "properties" or not is_recognized):
+            raise error
+    if not is_recognized:
+        raise _unrecognized(errors, may_be_java=bool(fitting))
+    if not all(map(fitting[0].agrees_with, fitting)):
+        options = " or ".join(f"--format {parsed.format}" for parsed in fitting)
+        raise Ambiguous(f"it is valid in several formats, with different results; pass {options}")
+    return fitting[0]
 
 
-def _choose_interpretation(
-    by_format: dict[str, _Interpretation], java: _Interpretation | None, warn: Warn
-) -> _Interpretation:
-    """Returns the best interpretation, and issues its warnings. `java` is the text parsed as Java
-    .properties, if that was tried.
+def _interpret(text: str, format: str, choices: Choices) -> _Interpretation:
+    doubts: list[Doubt] = []
+    return _Interpretation(format, unique(_parse(text, format, choices, doubts.append)), doubts)
 
-    Interpretations that cause no warning about an ambiguous value (`Ambiguity`) are preferred. If the best
-    ones disagree, this raises FormatError. If only the .properties interpretation differs from them, that is
-    a warning.
-    """
-    best = {format: parsed for format, parsed in by_format.items() if not parsed.is_ambiguous} or by_format
-    format, parsed = next(iter(best.items()))
-    options = " or ".join(f"--format {each}" for each in ([*best, "properties"] if java else best))
-    ambiguity = f"it is valid in several formats, with different results; pass {options}"
-    if not all(map(parsed.agrees_with, best.values())):
-        raise FormatError(ambiguity)
-    if java and not parsed.agrees_with(java):
-        warn(Ambiguity(f"{ambiguity}. The default is {format}"))
-    for warning in parsed.warnings:
-        warn(warning)
-    return parsed
+
+def _unrecognized(errors: dict[str, FormatError], *, may_be_java: bool) -> FormatError:
+    if len(errors) == 1 and not may_be_java:
+        ((format, error),) = errors.items()
+        # A text that begins with a [section] is probably an INI file.
+        return FormatError(f"{error}; {_NO_INI}") if format == "toml" else error
+    causes = "".join(f"; {error}" for error in errors.values())
+    advice = (
+        "if it is a Java properties file, pass --format properties"
+        if may_be_java
+        else "specify the format with --format"
+    )
+    return FormatError(f"its format is not recognized{causes}; {advice}")
 
 
 def _candidates(text: str, first_line: str) -> list[str]:

@@ -1,9 +1,9 @@
 """`.env` files. An export can be sourced by a POSIX shell, which then expands and executes nothing.
 
 The format has no standard. `dotenv` is the dialect of python-dotenv and, mostly, of Compose and the shell. It
-is the default. Unless the user chooses it explicitly, a value that another dialect would read differently
-causes a warning. `node` also quotes with backticks, and has fewer escapes. `docker` is `docker run
---env-file`, which takes the line as it is.
+is the default. Unless the user chooses it explicitly, backticks and backslashes that may not be meant as
+it reads them are rejected. `node` also quotes with backticks, and has fewer escapes. `docker` is
+`docker run --env-file`, which takes the line as it is.
 
 A key that is not a valid variable name is converted, and a comment keeps the original for a later import:
 
@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from dotenv.parser import parse_stream
 
-from cluster.formats.records import Ambiguity, Entry, FormatError, Record, Warn, as_text, put
+from cluster.formats.records import Ambiguous, Entry, FormatError, Record, as_text, put
 from raftkv.system.text_files import normalize_newlines
 
 HEADER = "# Environment variables exported from raftkv."
@@ -32,8 +32,6 @@ _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPES = dict(zip("abfnrtv\\'\"$`", "\a\b\f\n\r\t\v\\'\"$`", strict=True))
 # A drive, a relative path, a variable or a server, and then only what Windows allows in a path.
 _WINDOWS_PATH = re.compile(r'([A-Za-z]:|\.\.?|%\w+%|\\\\[\w.-]{2,})(\\[^\\/:*?"<>|\n]+)+')
-_REFERENCE = re.compile(r"(?<!\\)\$[{(A-Z_]")  # $NAME, ${…} or $(…), unless it is escaped
-_UNQUOTED_WITH_COMMENT = re.compile(r"""[^'"#].*\s#""")
 # bash, ksh or zsh evaluates what is assigned to these variables as arithmetic, even in single quotes. An
 # expression can refer to other variables, and an array subscript in any of them can run a command.
 _ARITHMETIC_NAME = re.compile(
@@ -51,7 +49,7 @@ _NODE_LINE = re.compile(
 )
 
 
-def read(text: str, warn: Warn, dialect: str | None) -> Iterator[Record]:
+def read(text: str, dialect: str | None) -> Iterator[Record]:
     """References such as `${HOME}` are kept as written: an import never depends on the environment."""
     first_line_ends_in_cr = re.match(r"[^\r\n]*\r", text)
     if first_line_ends_in_cr:  # Otherwise a carriage return is part of a value.
@@ -60,13 +58,11 @@ def read(text: str, warn: Warn, dialect: str | None) -> Iterator[Record]:
         return _read_assignments(text, _NODE_LINE, _node_value)
     if dialect == "docker":
         return _read_assignments(text, _DOCKER_LINE, str)
-    return _read_dotenv(text, warn, dialect_is_guessed=dialect is None)
+    return _read_dotenv(text, dialect_is_guessed=dialect is None)
 
 
-def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator[Record]:
-    """If `dialect_is_guessed`, it also warns of values that another dialect would read differently."""
+def _read_dotenv(text: str, *, dialect_is_guessed: bool) -> Iterator[Record]:
     entries: list[Record | str | None] = []
-    commented = []  # The lines whose unquoted value ends at a comment.
     for binding in parse_stream(io.StringIO(text, newline="")):
         # A binding begins with the blank lines before it, and so does its line number.
         source = binding.original.string.lstrip()
@@ -77,20 +73,14 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
             entries.append(_original_key(source, line))
             continue
         written = source.partition("=")[2].lstrip()
-        if dialect_is_guessed:
-            _check_unambiguous(written, f"line {line}: the value of {binding.key}", warn)
-        if _REFERENCE.search(written) and not written.startswith("'"):
-            warn(f"line {line}: $… in the value of {binding.key} is imported as written, not expanded")
-        if dialect_is_guessed and _UNQUOTED_WITH_COMMENT.match(written):
-            commented.append(line)
-        entries.append(put(f"line {line}", binding.key, _value(binding.value, written)))
-    records = list(_with_original_keys(entries, warn))
+        value = _value(binding.value, written)
+        if dialect_is_guessed and not written.startswith(_quote(value)):  # An export would write it so.
+            _check_unambiguous(written, f"line {line}: the value of {binding.key}")
+        entries.append(put(f"line {line}", binding.key, value))
+    records = list(_with_original_keys(entries))
     if text.count(HEADER) == 1:  # Concatenated exports may have both `db/host` and a key named `DB_HOST`.
         _check_reassignments(records, {entry for entry in entries if isinstance(entry, str)})
     yield from records
-    if commented:
-        others = f" and {len(commented) - 1} more" if len(commented) > 1 else ""
-        warn(f'line {commented[0]}{others}: " #" begins a comment; quote the value if it is part of it')
 
 
 def _check_reassignments(records: list[Record], commented_keys: set[str]) -> None:
@@ -104,7 +94,7 @@ def _check_reassignments(records: list[Record], commented_keys: set[str]) -> Non
             )
 
 
-def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Iterator[Record]:
+def _with_original_keys(entries: list[Record | str | None]) -> Iterator[Record]:
     """Each entry is a variable, the key in an export's comment, or None for any other comment.
 
     Lines get deleted, inserted and sorted, so a comment belongs to the variable that its key converts to,
@@ -130,8 +120,6 @@ def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Itera
                 f"{variable.location}: the comment above {variable.key} names the key {key!r}; remove the "
                 f"comment, or name the variable {_variable_name(key)}"
             )
-    for name, at in unused.items():
-        warn(f"the key {keys[at]!r} is not imported, because its comment has no variable {name}")
     for at, variable in variables.items():
         yield (
             put(variable.location, keys[comment_of[at]], variable.operation["value"])
@@ -140,18 +128,13 @@ def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Itera
         )
 
 
-def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
-    """Warns if the author may have meant something else than dotenv reads. `written` still has its quotes.
-
-    The usual case is a Windows path in double quotes, whose backslashes would become control characters.
-    If the whole value is such a path, this raises FormatError instead.
-    """
+def _check_unambiguous(written: str, subject: str) -> None:
+    """Raises Ambiguous if the author may have meant something else than dotenv reads. `written` still has its
+    quotes. The usual case is a Windows path, whose backslashes would become control characters."""
     if written.startswith("`"):
-        warn(
-            Ambiguity(
-                f"{subject} begins with a backtick; pass --dialect node if that is a quote, or --dialect "
-                "dotenv if it is part of the value, which is the default"
-            )
+        raise Ambiguous(
+            f"{subject} begins with a backtick; pass --dialect node if that is a quote, or --dialect dotenv "
+            "if it is part of the value"
         )
     quoted = _DOUBLE_QUOTED.match(written)
     if not quoted:
@@ -159,16 +142,13 @@ def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
     escapes = set(_ESCAPE.findall(quoted[1]))
     if escapes.isdisjoint("abfnrtv\\"):
         return
-    advice = (
-        f"{subject} has backslashes that may be escapes or text; use single quotes for text, or pass "
-        "--dialect dotenv for escapes"
-    )
-    if _WINDOWS_PATH.fullmatch(quoted[1]):  # Escapes would destroy it, so there is no usable default.
-        raise FormatError(advice)
     # An unknown or a rare escape suggests that the author did not mean the others as escapes either.
     unknown, rare = escapes - _ESCAPES.keys(), escapes & set("abfv")
     if unknown or rare or _WINDOWS_PATH.match(quoted[1]):
-        warn(Ambiguity(f"{advice}, which is the default"))
+        raise Ambiguous(
+            f"{subject} has backslashes that may be escapes or text; use single quotes for text, or pass "
+            "--dialect dotenv for escapes"
+        )
 
 
 def _value(parsed: str, written: str) -> str:

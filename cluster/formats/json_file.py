@@ -14,15 +14,7 @@ from collections.abc import Iterator, Sequence
 
 from cluster.formats import ndjson, other_stores
 from cluster.formats.nested import flatten, nest
-from cluster.formats.records import (
-    Ambiguity,
-    Entry,
-    FormatError,
-    IncompleteInput,
-    Record,
-    Warn,
-    decode_base64,
-)
+from cluster.formats.records import Ambiguous, Entry, Excerpt, FormatError, Record, Report, decode_base64
 from cluster.formats.value_types import BINARY, Tree, Unquoted, compact_json
 from raftkv.system.text_files import strip_json_comments
 
@@ -30,42 +22,36 @@ _NOT_WHITESPACE = re.compile(r"\S")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record]:
+def read(text: str, report: Report, requested: str | None = None) -> Iterator[Record]:
     """Reads the records of a JSON text. Raises FormatError.
 
     `requested` is the user's `--format`, if any: "json", "consul" or "etcd". The last two name the product
     that wrote the records. Otherwise the records' fields reveal it.
     """
     documents = list(_parse(strip_json_comments(text)))
-    store = None if requested == "json" else requested
     if all(map(other_stores.is_etcd_response, documents)):
         # With `--format etcd`, the user vouches for output that seems to lack keys or values.
-        records = list(_etcd_records(documents, warn, accept_incomplete=requested == "etcd"))
-        return read_records(records, "etcd", warn)
+        records = list(_etcd_records(documents, report, accept_incomplete=requested == "etcd"))
+        return read_records(records, "etcd", report)
     match documents:
-        case [dict() as tree] if store is None and not _is_exported_record(tree):
-            if requested is None and tree.keys() == {"key", "value"}:
-                raise FormatError(
-                    'this is either one record or the two keys "key" and "value"; put a record on a single '
-                    "line, or pass --format json for two keys"
+        case [dict() as tree] if requested in (None, "json") and not _is_exported_record(tree):
+            if requested is None and ndjson.is_record(tree):
+                raise Ambiguous(
+                    "this is either one record or a document with a key for each field; put a record on a "
+                    "single line, or pass --format json for a document"
                 )
             return flatten(tree)
     items: list[Tree] = []
     for document in documents:
         items += document if isinstance(document, list) else [document]
-    if requested is None and other_stores.may_be_consul_records(items):
-        warn(
-            Ambiguity(
-                "all values look like base64, as in a file for Consul; pass --format consul to decode them, "
-                "or --format json to store them as they are. The default is json"
-            )
-        )
-    return read_records(items, store, warn)
+    if requested is None and other_stores.may_be_encoded(items):
+        raise other_stores.undecided_encoding("json")
+    return read_records(items, requested, report)
 
 
-def read_records(items: Sequence[Tree], store: str | None, warn: Warn) -> Iterator[Record]:
+def read_records(items: Sequence[Tree], requested: str | None, report: Report) -> Iterator[Record]:
     """Reads a list whose items are what NDJSON has on each line. Values may also be numbers or booleans."""
-    parser = ndjson.Parser(store, warn)
+    parser = ndjson.Parser(requested, report)
     for number, item in enumerate(items, 1):
         if isinstance(item, dict):
             item = {
@@ -102,16 +88,18 @@ def _needs_quotes(name: str, value: Tree) -> bool:
 
 
 def _is_exported_record(tree: dict[str, Tree]) -> bool:
-    return ndjson.is_record(tree) and isinstance(tree.get("mod_revision"), Unquoted)
+    return not tree.keys().isdisjoint(("key", "key_base64")) and isinstance(
+        tree.get("mod_revision"), Unquoted
+    )
 
 
-def _etcd_records(responses: list[Tree], warn: Warn, *, accept_incomplete: bool) -> Iterator[Tree]:
+def _etcd_records(responses: list[Tree], report: Report, *, accept_incomplete: bool) -> Iterator[Tree]:
     for response in responses:
         assert isinstance(response, dict)
         if problem := other_stores.missing_from_etcd_response(response):
             if not accept_incomplete:
                 raise FormatError(f"{problem}; to import it anyway, pass --format etcd")
-            warn(IncompleteInput(problem))
+            report(Excerpt(problem))
         kvs = response.get("kvs")
         yield from kvs if isinstance(kvs, list) else ()
 

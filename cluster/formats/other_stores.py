@@ -7,30 +7,47 @@ etcdctl get -w json      {"header": {…}, "kvs": [{"key": BASE64, "value": BASE
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Any
 
-from cluster.formats.records import FormatError, Record, as_text, decode_base64, put
+from cluster.formats.records import Ambiguous, FormatError, Record, as_text, decode_base64, put
 from raftkv.client.encoding import key_text
 
 _ETCD_RECORD = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
+_CONSUL_RECORD = {"key", "value", "flags", "namespace", "partition"}
+_CONSUL_API_FIELDS = {"Flags", "LockIndex", "CreateIndex", "ModifyIndex", "Session"}
 
 
 def is_consul_record(document: dict[str, Any]) -> bool:
-    return document.keys() >= {"key", "flags"} or document.keys() >= {"Key", "Flags"}
+    is_from_api = "Key" in document and not _CONSUL_API_FIELDS.isdisjoint(document)
+    return is_from_api or document.keys() >= {"key", "flags"}
 
 
-def may_be_consul_records(items: Sequence[object]) -> bool:
-    """Whether a list that would be read as raftkv's records may be Consul's, whose flags are optional.
+def store_of(document: dict[str, Any]) -> str:
+    if is_consul_record(document):
+        return "consul"
+    return "etcd" if is_etcd_record(document) else "raftkv"
+
+
+def undecided_encoding(format: str) -> Ambiguous:
+    return Ambiguous(
+        "all values look like base64, as in a file for Consul or etcd; pass --format consul or --format etcd "
+        f"to decode them, or --format {format} to store them as they are"
+    )
+
+
+def may_be_encoded(items: Iterable[object]) -> bool:
+    """Whether what would be read as raftkv's records may be Consul's or etcd's, without the optional fields
+    that identify them.
 
     Words such as "true" and "8080" are valid base64 too, so some value must be padded or decode to text.
     """
     has_evidence = False
     for number, item in enumerate(items):
-        if not isinstance(item, dict) or (number == 0 and is_consul_record(item)):
+        if not isinstance(item, dict) or (number == 0 and store_of(item) != "raftkv"):
             return False
         fields = {name.lower(): value for name, value in item.items()}
-        if not fields.keys() <= {"key", "value", "flags", "namespace", "partition"}:
+        if not fields.keys() <= _CONSUL_RECORD | _ETCD_RECORD:
             return False
         encoded = fields.get("value") or ""
         try:
@@ -74,12 +91,14 @@ def etcd_record(document: dict[str, Any], location: str) -> Record:
 
 
 def is_etcd_response(document: object) -> bool:
-    """etcd omits `kvs` if no key matched."""
+    """etcd omits `kvs` if no key matched, and people remove the header with jq."""
     if not isinstance(document, dict):
         return False
     header = document.get("header")
     if not isinstance(header, dict):
-        return False
+        kvs = document.get("kvs")
+        has_records = isinstance(kvs, list) and kvs and isinstance(kvs[0], dict) and is_etcd_record(kvs[0])
+        return bool(has_records) and document.keys() <= {"kvs", "count", "more"}
     if "kvs" in document:
         return isinstance(document["kvs"], list)
     return document.keys() <= {"header", "count"} and header.keys() >= {"cluster_id", "revision", "raft_term"}

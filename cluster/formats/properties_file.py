@@ -6,27 +6,18 @@ always escape. Spring Boot also lets a line of `#---` begin another document.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 
 import javaproperties
 
-from cluster.formats.records import (
-    Ambiguity,
-    Entry,
-    FormatError,
-    Record,
-    Warn,
-    as_text,
-    put,
-    select_documents,
-)
+from cluster.formats.checkout import CONFLICT
+from cluster.formats.records import Entry, FormatError, Record, as_text, put, select_documents
 from raftkv.client.encoding import key_bytes
 
 _DOCUMENT_STARTS = ("#---", "!---")
 
 
-def read(text: str, warn: Warn, document: str | None) -> Iterator[Record]:
+def read(text: str, document: str | None) -> Iterator[Record]:
     """`text` has only `\\n` as its line ending."""
     documents: list[list[Record]] = [[]]
     line = 1
@@ -35,9 +26,7 @@ def read(text: str, warn: Warn, document: str | None) -> Iterator[Record]:
             if isinstance(element, javaproperties.KeyValue):
                 documents[-1].append(put(f"line {line}", element.key, element.value))
                 if element.source.startswith("<<<<<<< "):
-                    warn(Ambiguity(f"line {line} is the marker of an unresolved merge conflict"))
-                if re.fullmatch(r'"[^"]*"', element.value):
-                    warn(f"line {line}: as in Java, the quotes are part of the value of {element.key}")
+                    raise FormatError(f"line {line} {CONFLICT}")
             elif element.source.rstrip() in _DOCUMENT_STARTS:
                 documents.append([])
             line += element.source.count("\n")
@@ -45,7 +34,7 @@ def read(text: str, warn: Warn, document: str | None) -> Iterator[Record]:
         raise FormatError(
             f"line {line} has a \\u that is not followed by four hex digits; write a backslash as \\\\"
         ) from None
-    for records in select_documents([records for records in documents if records], document, warn):
+    for records in select_documents([records for records in documents if records], document):
         yield from records
 
 

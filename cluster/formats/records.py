@@ -7,12 +7,11 @@ import base64
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, Self, TypeVar
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from raftkv.client.encoding import key_bytes, key_of
-from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.model import DEFAULT_CONTENT_TYPE, TTL_MS_MIN
 
-Warn = Callable[[str], None]
 _Document = TypeVar("_Document")
 
 FILE_BYTES_MAX = 1 << 20  # A longer file is streamed by itself instead of being a line of the batch.
@@ -30,63 +29,43 @@ class Damaged(FormatError):
     """A file is truncated, or doesn't match its checksum."""
 
 
-class Ambiguity(str):
-    """A warning that the file's author may have meant something else. `--strict` makes it an error."""
-
-    __slots__ = ()
+class Ambiguous(FormatError):
+    """A file can be read in two ways. The message names the option that settles it."""
 
 
-class IncompleteInput(str):
-    """A warning that keys or values are missing from input that the user has accepted. A sync rejects it."""
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """A sign that the input is incomplete or damaged. `import_checks.py` decides whether it stops an import.
 
-    __slots__ = ()
-
-
-class NoChecksum(str):
-    """A warning that the input has no checksum. Exports have none by default, so it is shown only with
-    `--strict`, or with `--prune`, which deletes the keys that a truncated file lacks."""
-
-    __slots__ = ()
-
-
-class Doubt(str):
-    """A warning that the input may be incomplete or damaged. Its effect depends on the keys that it harms.
-
-    `key` is one key, a folder with its slash, or "" for all keys. A sign that `is_common` in correct input,
-    such as an empty directory, is reported only if it harms a key.
+    `key` is one key, a folder with its slash, or "" for all keys.
     """
 
-    key: str
-    is_common: bool
+    problem: str
+    key: str = ""
 
-    def __new__(cls, text: str, key: str = "", *, is_common: bool = False) -> Self:
-        doubt = super().__new__(cls, text)
-        doubt.key, doubt.is_common = key, is_common
-        return doubt
+
+class Altered(Doubt):
+    """An export lacks the end line that it has announced, or doesn't match it."""
+
+
+class Excerpt(Doubt):
+    """Keys or values are missing, and the user has accepted that for an import, but not for a sync."""
+
+
+class UnknownExpiry(Doubt):
+    """The key expires in the store that it comes from, but the input doesn't say when."""
+
+
+class MaybeOmitted(Doubt):
+    """A sign that is common in correct input, such as an empty directory. It matters only if a sync would
+    delete the key."""
 
 
 class SuspectValue(Doubt):
     """The key's value looks like a placeholder or a merge conflict."""
 
 
-class Placeholder(SuspectValue):
-    """The file stands in for its content. If it was renamed, the only real value is under another key."""
-
-
-class Omitted(Doubt):
-    """The input seems to lack keys that its author has not removed."""
-
-
-class Truncated(Omitted):
-    """The end of the input may be missing. If that stops the import, the error is `Damaged`."""
-
-
-class MissingEnd(Truncated):
-    """The input lacks the end that it has announced. Only `--force` accepts it, even if no key is harmed."""
-
-
-class Unchecked(Doubt):
-    """There is no way to tell whether the input lacks keys."""
+Report = Callable[[Doubt], None]
 
 
 class Record(NamedTuple):
@@ -100,6 +79,7 @@ class Record(NamedTuple):
     # Whether the content type in `operation` was inferred from the value, as application/json is for a
     # number, instead of being specified in the file.
     type_is_inferred: bool = False
+    expires_in_ms: int | None = None  # The time that the key had left when it was exported.
 
     @property
     def key(self) -> str:
@@ -117,10 +97,14 @@ class Record(NamedTuple):
         return fields.issuperset(self.operation) and self.operation.get("op", "put") == "put"
 
     @property
+    def is_temporary(self) -> bool:
+        return self.lease is not None or self.expires_in_ms is not None
+
+    @property
     def plain_put(self) -> dict[str, Any] | None:
         """The record as a transaction's put. None if it is another operation, or has a condition, a lease or
         an upload."""
-        if not self.is_unconditional_put or self.file is not None or self.lease is not None:
+        if not self.is_unconditional_put or self.file is not None or self.is_temporary:
             return None
         return {name: value for name, value in self.operation.items() if name in _PUT_FIELDS}
 
@@ -132,6 +116,12 @@ class Record(NamedTuple):
             return self
         return self._replace(operation=self.operation | {"content_type": content_type.partition(";")[0]})
 
+    def with_ttl(self) -> Record:
+        """Makes the remaining time the put's TTL, unless it has one. A node of 0.11.0 would ignore it."""
+        if self.expires_in_ms is None:
+            return self
+        return self._replace(operation={"ttl": f"{max(self.expires_in_ms, TTL_MS_MIN)}ms"} | self.operation)
+
     def with_key(self, key: str) -> Record:
         operation = {name: value for name, value in self.operation.items() if name != "key_base64"}
         return self._replace(operation=operation | {"key": key})
@@ -141,13 +131,15 @@ class Record(NamedTuple):
 class Entry:
     """One key of an export. Bytes of a key that are not UTF-8 are surrogates, as in the client.
 
-    A value that is too large for a listing is not in `value`. `copy_to` writes it into a file.
+    A value that is too large for a listing is not in `value`. `copy_to` writes it into a file. Only a
+    directory can hold such a value, or an expiry.
     """
 
     key: str
     value: bytes
     content_type: str = DEFAULT_CONTENT_TYPE
     copy_to: Callable[[BinaryIO], None] | None = None
+    expires_in_ms: int | None = None
 
 
 def put(
@@ -182,18 +174,16 @@ def unique(records: Iterable[Record]) -> list[Record]:
     return list(by_key.values())
 
 
-def select_documents(documents: Sequence[_Document], wanted: str | None, warn: Warn) -> Sequence[_Document]:
+def select_documents(documents: Sequence[_Document], wanted: str | None) -> Sequence[_Document]:
     """Returns the documents of a file that `--document` asks for: a number from 1, or "all".
 
-    The default is all of them, but with a warning, because later ones often apply only to one environment, as
-    Spring Boot's profiles do.
+    There is no default, because later documents often apply only to one environment, as Spring Boot's
+    profiles do.
     """
     if wanted is None and len(documents) > 1:
-        warn(
-            Ambiguity(
-                f"it has {len(documents)} documents; pass --document N to import one of them, or --document "
-                "all to merge them, which is the default"
-            )
+        raise Ambiguous(
+            f"it has {len(documents)} documents; pass --document N to import one of them, or --document all "
+            "to merge them"
         )
     if wanted is None or wanted == "all":
         return documents

@@ -17,17 +17,10 @@ from itertools import chain
 from pathlib import Path
 from typing import BinaryIO
 
-import msgspec
-
-from cluster.formats import (
-    checkout,
-    directory,
-    format_of_name,
-    ndjson,
-)
+from cluster.formats import CSV_DIALECTS, checkout, directory, format_of_name, ndjson, other_stores
 from cluster.formats.documents import Choices, read_document
-from cluster.formats.records import FormatError, Record, Warn
-from cluster.formats.streams import check_size, complete_lines, utf8_chunks
+from cluster.formats.records import Ambiguous, Doubt, FormatError, Record, Report
+from cluster.formats.streams import CHUNK_BYTES, check_size, complete_lines, utf8_chunks
 from raftkv.system.text_files import NotText
 
 
@@ -53,7 +46,7 @@ def read(
     source: Path | BinaryIO,
     name: str,
     requested: str | None,
-    warn: Warn,
+    report: Report,
     *,
     dialect: str | None = None,
     document: str | None = None,
@@ -68,10 +61,12 @@ def read(
     """
     with _as_format_errors():
         if isinstance(source, Path):
-            return _read_directory(source, warn)
-        choices = Choices(requested or ("env" if dialect else None), dialect, document)
+            return _read_directory(source, report)
+        if dialect and not requested:
+            requested = "csv" if dialect in CSV_DIALECTS else "env"
+        choices = Choices(requested, dialect, document)
         start = _position(source)
-        opened = _read_file(source, name, choices, warn)
+        opened = _read_file(source, name, choices, report)
         if opened.repeatable or start is None or once:
             return opened
         # NDJSON may exceed the memory. So this pass only checks the file, and each later one reads it again.
@@ -85,12 +80,12 @@ def read(
         return replace(opened, batches=read_again, repeatable=True)
 
 
-def _read_directory(root: Path, warn: Warn) -> Source:
+def _read_directory(root: Path, report: Report) -> Source:
     # The largest file comes first, so that nothing is written if it exceeds the cluster's size limit.
     long = sorted(
-        (record for record in directory.read(root, warn) if record.file), key=_file_size, reverse=True
+        (record for record in directory.read(root, report) if record.file), key=_file_size, reverse=True
     )
-    checkout.check_index(root.resolve(), directory.Manifests(root.resolve()).key_of, warn)
+    checkout.check_index(root.resolve(), directory.Manifests(root.resolve()).key_of, report)
     keys = {record.key for record in long}
 
     def batches() -> Iterator[list[Record]]:
@@ -105,30 +100,45 @@ def _file_size(record: Record) -> int:
     return record.file.stat().st_size
 
 
-def _read_file(file: BinaryIO, name: str, choices: Choices, warn: Warn) -> Source:
+def _read_file(file: BinaryIO, name: str, choices: Choices, report: Report) -> Source:
     """Streams the file if it has a record on each line, and otherwise reads it as one document."""
     first_line, chunks = _first_line(complete_lines(utf8_chunks(file)))
     if not first_line:
-        warn("the file is empty")
-        return Source(batches=list)
+        return Source(list, "an empty file")
     requested, suggested = choices.format, format_of_name(name)
     if suggested == "ndjson" and first_line.startswith(b"["):
         suggested = "json"
-    if requested == "ndjson":
-        return _stream(chunks, "raftkv", warn)
-    if requested in (None, "consul", "etcd") and _is_record(first_line):
-        return _stream(chunks, requested or ndjson.store_of(msgspec.json.decode(first_line)), warn)
-    if requested is None and suggested == "ndjson":
-        return _stream(chunks, store=None, warn=warn)
-    document = read_document(chunks, first_line, suggested, choices, warn)
+    first = ndjson.decoded(first_line)
+    is_record = requested in (None, "consul", "etcd") and ndjson.is_record(first)
+    if is_record or (requested or suggested) == "ndjson":
+        if requested is None:
+            chunks = _unless_encoded(chunks)
+        store = requested or (other_stores.store_of(first) if isinstance(first, dict) else "")
+        description = {"consul": "Consul's records", "etcd": "etcd's records"}.get(store)
+        return Source(
+            lambda: ndjson.read(chunks, requested, report), description, is_ndjson=True, repeatable=False
+        )
+    if requested is None and suggested != "json" and ndjson.resembles_record(first):
+        raise Ambiguous(
+            "its first line is either a record with an unknown field or operation, or a document; pass "
+            "--format ndjson or --format json"
+        )
+    document = read_document(chunks, first_line, suggested, choices, report)
     return Source(lambda: [document.records], document.description)
 
 
-def _stream(chunks: Iterator[bytes], store: str | None, warn: Warn) -> Source:
-    """Returns a source that parses lines as they arrive. `store` is the product that wrote them: "raftkv",
-    "consul", "etcd", or None to detect it."""
-    description = {"consul": "Consul's records", "etcd": "etcd's records"}.get(store or "")
-    return Source(lambda: ndjson.read(chunks, store, warn), description, is_ndjson=True, repeatable=False)
+def _unless_encoded(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Returns the chunks. Raises Ambiguous if all values in the first CHUNK_BYTES may be base64. It waits
+    for more of a pipe only while that is so."""
+    head = b""
+    for chunk in chunks:
+        head += chunk
+        lines = filter(None, map(ndjson.content, head.splitlines()))
+        if not other_stores.may_be_encoded(map(ndjson.decoded, lines)):
+            return chain([head], chunks)
+        if len(head) >= CHUNK_BYTES:
+            break
+    raise other_stores.undecided_encoding("ndjson")
 
 
 def _first_line(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
@@ -146,13 +156,6 @@ def _first_line(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
             if line:
                 return line, chain(seen, chunks)
     return b"", iter(seen)
-
-
-def _is_record(line: bytes) -> bool:
-    try:
-        return ndjson.is_record(msgspec.json.decode(line))
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        return False
 
 
 def _position(file: BinaryIO) -> int | None:
@@ -176,5 +179,5 @@ def _as_format_errors() -> Iterator[None]:
         raise FormatError(f"cannot read {error.filename or 'it'}: {error.strerror}") from None
 
 
-def _ignore(warning: str) -> None:
-    """For a second pass over a source, whose warnings the first pass has shown."""
+def _ignore(doubt: Doubt) -> None:
+    """For a second pass over a source, whose doubts the first pass has reported."""

@@ -12,9 +12,18 @@ from typing import Any
 
 import yaml
 
+from cluster.formats import other_stores
 from cluster.formats.json_file import read_records
 from cluster.formats.nested import flatten, nest
-from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, decode_base64, select_documents
+from cluster.formats.records import (
+    Entry,
+    FormatError,
+    Record,
+    Report,
+    as_text,
+    decode_base64,
+    select_documents,
+)
 from cluster.formats.value_types import Tree, Unquoted
 from raftkv.client.encoding import key_bytes, key_text
 
@@ -32,18 +41,23 @@ _AS_PLAIN_SCALAR = (True, False)  # PyYAML's `implicit`: infer the tag as for pl
 _RESOLVER: Any = yaml.resolver.Resolver()
 
 
-def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
-    """`wanted` is the user's `--document`: a number from 1, or "all". Empty documents don't count."""
+def read(text: str, report: Report, wanted: str | None, requested: str | None) -> Iterator[Record]:
+    """`wanted` is the user's `--document`: a number from 1, or "all". Empty documents don't count.
+    `requested` is the user's `--format`, as for JSON."""
     documents = _parse(text)
     if wanted is None and not any(isinstance(document, dict) for document in documents):
         wanted = "all"  # Lists of records mean the same in one document as in several.
-    for number, document in select_documents(list(enumerate(documents, 1)), wanted, warn):
+    for number, document in select_documents(list(enumerate(documents, 1)), wanted):
+        if isinstance(document, dict) and requested in ("consul", "etcd"):
+            raise FormatError(f"YAML document {number} is not a list of records")
         if isinstance(document, dict):
             suffix = f" in document {number}" if len(documents) > 1 else ""
             for record in flatten(document):
                 yield record._replace(location=record.location + suffix)
         elif isinstance(document, list):
-            yield from read_records(document, store=None, warn=warn)
+            if requested is None and other_stores.may_be_encoded(document):
+                raise other_stores.undecided_encoding("yaml")
+            yield from read_records(document, requested, report)
         else:
             raise FormatError(f"YAML document {number} is a single value, not a mapping of keys to values")
 

@@ -215,7 +215,7 @@ def _compare(
         file = data_dir / f"export-{name}.ndjson"
         endpoint = cluster.api_url(name)
         subprocess.run(
-            _raftkv("kv", "export", "--file", str(file), "--endpoints", endpoint),
+            _raftkv("kv", "export", "--no-end", "--file", str(file), "--endpoints", endpoint),
             check=True,
             timeout=COMMAND_SECONDS_MAX,
         )

@@ -66,10 +66,11 @@ def test_a_member_with_other_data_is_found_and_replaced(tmp_path: Path, leader: 
             wait_until(lambda: client.put("b", b"") and "state_diverged" in operator.alarms(alarmed))
         operator.sees_logged(alarmed, " state_diverged ")
         logged = cluster.log_path(alarmed).read_text()
-        assert "Compare `raftkv kv export --endpoints URL` of all members" in logged
+        assert "Compare `raftkv kv export --no-ttl --endpoints URL` of all members" in logged
         assert f"stop the one that is wrong. Then {READMIT}. Restart any other node" in logged
         exports = {
-            name: operator.run("kv", "export", "--endpoints", cluster.api_url(name)) for name in cluster.names
+            name: operator.run("kv", "export", "--no-ttl", "--endpoints", cluster.api_url(name))
+            for name in cluster.names
         }
         assert [name for name, export in exports.items() if "wrong" in export] == ["n2"]
         cluster.stop("n2")

@@ -353,7 +353,7 @@ def test_import_survives_leader_failures_and_all_nodes_agree(nodes: LocalCluster
     assert b"%d written in" % LINES in result[0].stdout
     nodes.wait_ready()
     for name in nodes.names:
-        exported = raftkv(nodes, "kv", "export", "--prefix", "load/", only=name)
+        exported = raftkv(nodes, "kv", "export", "--no-end", "--prefix", "load/", only=name)
         assert exported.returncode == 0
         items = [json.loads(line) for line in exported.stdout.splitlines()]
         actual = {
@@ -407,7 +407,6 @@ def test_data_that_import_cannot_restore_is_reported(nodes: LocalCluster, client
     export = raftkv(nodes, "kv", "export", "--prefix", "told/", "--with-end").stdout.splitlines(keepends=True)
     result = raftkv(nodes, "kv", "import", "-", stdin=b"".join(export[1:]))
     assert (result.returncode, result.stdout.partition(b" ")[0]) == (1, b"1")
-    assert b"1 key had a lease" in result.stderr
     assert b"the file lacks 1 line " in result.stderr
 
 

@@ -50,7 +50,7 @@ def test_a_clean_shutdown_uploads_the_end_of_the_log(tmp_path, order):
         cluster.terminate(leader)
         assert list(map(cluster.wait_stopped, cluster.names)) == [0, 0, 0]
         assert "backup_incomplete" not in cluster.log_path(leader).read_text()
-    assert json.loads(run("backup", "export", "order", "--from", store).stdout)["value"] == "paid"
+    assert json.loads(run("backup", "export", "order", "--no-end", "--from", store).stdout)["value"] == "paid"
 
 
 def test_up_keeps_backing_up_and_says_when_it_does_not(port):  # noqa: F811
@@ -311,4 +311,4 @@ def test_the_alarm_after_a_recovery_without_the_backup_key_leads_to_working_back
         wait_until(lambda: "set --snapshots to a new, empty" in str(client.status()["alarms"]))
     with started(new, "b") as client:
         client.create_snapshot()
-    assert json.loads(run("backup", "export", "order", "--from", new).stdout)["value"] == "paid"
+    assert json.loads(run("backup", "export", "order", "--no-end", "--from", new).stdout)["value"] == "paid"

@@ -56,7 +56,7 @@ def test_deleted_prefix_is_found_and_restored_by_the_suggested_command(
     for number in range(KEYS):
         client.put(f"app/{number:03d}", bytes([number % 256]))
     before = values(client, "app/")
-    lines = list(client.export_lines("app/"))[:-1]
+    lines = list(client.export_lines("app/"))
     deleted = client.delete_prefix("app/").revision
     client.put("app/007", b"written since")
     backup_restore.wait_archived(nodes)

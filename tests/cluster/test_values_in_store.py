@@ -42,7 +42,7 @@ def test_values_are_mirrored_repaired_and_restored(tmp_path: Path, monkeypatch: 
         client.delete("large")
         client.put("cold/00", b"overwritten")
         past = ("--to-revision", before, "--from", store.as_uri())
-        exported = json.loads(command("backup", "export", "cold/00", *past).stdout)
+        exported = json.loads(command("backup", "export", "cold/00", "--no-end", *past).stdout)
         assert base64.b64decode(exported["base64"]) == COLD["cold/00"]
         reverted = command("backup", "revert", "--all", "--yes", *past, "--endpoints", cluster.api_url("n1"))
         assert "1 created, 1 changed, 0 deleted" in reverted.output

@@ -43,7 +43,7 @@ def values(client) -> dict[str, str]:
 
 
 def export(format: str, name: str = "in") -> Path:
-    options = ["--format", format, "--file", name, *(["--with-end"] if format == "ndjson" else [])]
+    options = ["--format", format, "--file", name]
     assert run_text("kv", "export", "--prefix=app/", "--strip-prefix", *options).returncode == 0
     return Path(name)
 
@@ -59,5 +59,5 @@ def assert_rejected(client, cause: str, *options: str) -> None:
 
 
 def assert_in_sync(*options: str) -> None:
-    done = load("--prune", "--strict", "--dry-run", "--exit-code", *options)
+    done = load("--prune", "--dry-run", "--exit-code", *options)
     assert done.returncode == 0, done.stderr

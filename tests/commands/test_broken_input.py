@@ -125,34 +125,21 @@ def test_the_recipe_rejects_damaged_input_or_bounds_and_undoes_it(client, format
 def test_a_placeholder_is_synced_only_once_it_is_stored(client, content, cause) -> None:
     (export("dir") / "mode").write_text(content)
     assert_rejected(client, cause, "--prune")
-    assert_rejected(client, cause, "--strict")
     assert_rejected(client, "--force")
-    done = load("--force")
-    assert (done.returncode, cause in done.stderr) == (0, True)
+    assert load("--force").returncode == 0
     assert_in_sync()
-    assert run_text("kv", "import", str(export("dir", "again")), "--strict").returncode == 0
+    assert run_text("kv", "import", str(export("dir", "again"))).returncode == 0
 
 
 @pytest.mark.parametrize("content", [POINTER, CONFLICT], ids=["pointer", "conflict"])
 @pytest.mark.parametrize("script", ["true", "git init; git add ."])
 @pytest.mark.needs("git")
-def test_a_directory_export_without_digests_is_restored(client, content, script) -> None:
+def test_a_directory_export_without_digests_is_restored_with_force(client, content, script) -> None:
     (export("dir") / "mode").write_text(content)
     subprocess.run(["sh", "-ec", script], check=True)
     client.delete("app/mode")
-    done = load()
-    assert (done.returncode, "file 'mode'" in done.stderr, values(client)["mode"]) == (0, True, content)
-
-
-@pytest.mark.needs("git")
-def test_a_pointer_that_git_should_have_replaced_is_imported_only_on_request(client) -> None:
-    (export("dir") / "mode").write_text(POINTER)
-    subprocess.run(["git", "init"], check=True)
-    Path(".gitattributes").write_text("in/mode filter=lfs\n")
-    assert_rejected(client, "LFS")
-    assert load("--partial").returncode == 0
-    Path(".gitattributes").write_text("*.png filter=lfs\n")
-    assert load().returncode == 0
+    assert_rejected(client, "file 'mode'")
+    assert (load("--force").returncode, values(client)["mode"]) == (0, content)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +148,7 @@ def test_a_pointer_that_git_should_have_replaced_is_imported_only_on_request(cli
 )
 def test_similar_text_is_imported(client, content) -> None:
     (export("dir") / "mode").write_text(content)
-    assert (load("--prune", "--strict").returncode, values(client)["mode"]) == (0, content)
+    assert (load("--prune").returncode, values(client)["mode"]) == (0, content)
 
 
 @pytest.mark.parametrize(
@@ -182,12 +169,12 @@ def test_a_broken_document_is_rejected(client, format, text, cause) -> None:
 @pytest.mark.parametrize("format", ["env", "csv", "yaml"])
 def test_an_exported_conflict_is_imported(client, format) -> None:
     client.put("app/mode", f"\n{CONFLICT}")
-    run_text("kv", "import", str(export(format)))
+    run_text("kv", "import", str(export(format)), *["--force"] * (format != "yaml"))
     assert client.get("mode").value.decode() == f"\n{CONFLICT}"
     assert_in_sync()
 
 
-@pytest.mark.parametrize("option", ["--prune", "--strict"])
+@pytest.mark.parametrize("option", ["--prune", "--partial"])
 @pytest.mark.parametrize("format", ["env", "csv"])
 def test_a_conflict_within_a_value_of_an_export_is_rejected(client, format, option) -> None:
     client.put("app/mode", "first\nsecond\nthird")
@@ -214,8 +201,8 @@ def test_an_empty_directory_is_an_error_if_it_is_a_submodule(client) -> None:
     Path(".gitmodules").write_text('[submodule "db"]\n\tpath = in/db\n')
     assert_rejected(client, "'db' is a Git submodule", "--prune")
     Path(".gitmodules").unlink()
-    assert_rejected(client, "'db' is empty", "--prune", "--strict")
-    assert ("'db' is empty" in load("--prune").stderr, values(client)) == (True, {"mode": "fast"})
+    assert_rejected(client, "'db' is empty", "--prune")
+    assert (load("--prune", "--force").returncode, values(client)) == (0, {"mode": "fast"})
 
 
 @pytest.mark.needs("git")
@@ -239,7 +226,7 @@ def test_the_git_index_reveals_a_broken_checkout(client, script, cause) -> None:
     assert_rejected(client, cause, "--prune")
 
 
-@pytest.mark.parametrize("options", [(), ("--with-end",)])
+@pytest.mark.parametrize("options", [(), ("--no-end",)])
 def test_the_output_of_a_failed_export_is_rejected(client, options) -> None:
     client.put("app/large", bytes(5000))
     Path("in").write_bytes(run_bytes("kv", "export", "--prefix=app/", "--strip-prefix", *options).stdout)
@@ -255,15 +242,9 @@ def test_an_export_that_announces_its_end_must_have_one(client) -> None:
     ):
         Path("in").write_bytes(data)
         assert_rejected(client, "truncated", "--prune")
-        assert_rejected(client, "truncated", "--strict")
+        assert_rejected(client, "truncated")
     Path("in").write_text(first + '{"_end":true}\n')
     assert (load("--prune").returncode, values(client)) == (0, {"db/host": "db"})
-
-
-def test_an_export_says_that_it_drops_a_ttl(client) -> None:
-    assert "TTL" not in run_text("kv", "export", "--format=yaml").stderr
-    client.put("session", "", ttl_s=1000)
-    assert "TTL" in run_text("kv", "export", "--format=yaml").stderr
 
 
 def test_the_comment_of_an_env_export_applies_only_to_its_own_variable(client) -> None:
@@ -291,27 +272,27 @@ def test_max_deletes_is_exact_and_ignores_leased_keys(client) -> None:
     Path("in").write_text("mode: slow")
     for options in ("--max-deletes=1 --prune", "--max-deletes=0 --prune --dry-run", "--max-deletes=2"):
         assert_rejected(client, "--max-deletes", *options.split())
-    assert load("--prune", "--strict", "--max-deletes=2").stdout.startswith("written 1  deleted 2")
+    assert load("--prune", "--max-deletes=2").stdout.startswith("written 1  deleted 2")
 
 
 def test_replacing_every_key_is_suspicious(client) -> None:
     Path("in").write_text("404: Not Found")
-    assert_rejected(client, "keeps none", "--prune", "--strict", "--yes")
+    assert_rejected(client, "keeps none", "--prune", "--yes")
     asked = on_terminal(lambda: run_bytes("kv", "import", "in", "--prefix=app/", "--prune", stdin=b"n\n"))
     assert (b"keeps none" in asked.stderr, values(client)) == (True, SETTINGS)
-    assert ("keeps none" in load("--prune").stderr, values(client)) == (True, {"404": "Not Found"})
-    assert load("--prune", "--strict", "--prefix=new/").returncode == 0
+    assert (load("--prune", "--force").returncode, values(client)) == (0, {"404": "Not Found"})
+    assert load("--prune", "--prefix=new/").returncode == 0
 
 
 def test_deleting_a_queue_is_suspicious_even_if_it_is_drained(client) -> None:
     export("yaml")
     store(client, {"ci/jobs/build": "x", "page/last": "9"})
-    assert load("--prune", "--strict").returncode == 0
+    assert load("--prune").returncode == 0
     for _ in range(2):
         client.queue("app/mail").put("letter")
-    assert_rejected(client, "app/mail/jobs/", "--prune", "--strict")
+    assert_rejected(client, "app/mail/jobs/", "--prune")
     client.delete_prefix("app/mail/jobs/")
-    assert_rejected(client, "a queue", "--prune", "--strict")
+    assert_rejected(client, "a queue", "--prune")
 
 
 @pytest.mark.parametrize(("key", "code", "mode"), [("app/db/host", 4, "fast"), ("app/other", 0, "slow")])

@@ -1,4 +1,4 @@
-"""Input that looks damaged is rejected if that harms an existing key, and otherwise causes a warning."""
+"""Input that looks incomplete or damaged is rejected, unless `--force` accepts it."""
 
 from __future__ import annotations
 
@@ -55,11 +55,8 @@ def test_incomplete_input_is_rejected_if_it_would_delete_a_key(client, format, s
     shell(script)
     assert_rejected(client, cause, "--prune")
     assert_rejected(client, "--force", "--prune", "--dry-run")
-    for options in ((), ("--prune", "--strict", "--force"), ("--prune",)):
-        done = load(*options)
-        assert (done.returncode, cause in done.stderr) == (0, cause != "sparse" or "--force" in options)
-    assert values(client) == SETTINGS
-    for options in (("--strict",), ("--strict", "--prune")):
+    assert (load("--prune", "--force").returncode, values(client)) == (0, SETTINGS)
+    for options in ((), ("--prune",)):
         if cause in ("sparse", "not a regular file"):  # Correct directories often look like this.
             assert load(*options).returncode == 0
         else:
@@ -82,43 +79,41 @@ def test_a_missing_end_line_fails_an_import_unless_it_is_forced(client, options)
     assert piped(b"".join(lines)) == 0
 
 
-def test_an_export_that_was_sorted_with_its_edited_end_line_is_imported(client) -> None:
-    *records, end = export("ndjson").read_bytes().splitlines(keepends=True)
-    edited = [*records, b'{"_end":true}\n']
-    empty = run_bytes("kv", "export", "--prefix=none/", "--with-end").stdout
+def test_an_edited_export_is_imported_with_force(client) -> None:
+    edit(export("ndjson"), "fast", "slow")
+    assert_rejected(client, "--force")
+    assert (load("--force").returncode, values(client)["mode"]) == (0, "slow")
 
-    def piped(lines: list[bytes], *options: str) -> int:
-        return run_bytes("kv", "import", "-", "--prefix=new/", *options, stdin=b"".join(lines)).returncode
 
-    assert (piped(sorted(edited)), piped(sorted(edited), "--strict")) == (0, 1)
-    for complete in ([*records, end], edited, [empty]):
-        assert piped([*complete, records[0]]) == 1
+def test_each_part_of_concatenated_exports_needs_its_end_line(client) -> None:
+    whole = export("ndjson").read_text()
+    Path("in").write_text(whole + whole.splitlines()[0])
+    assert_rejected(client, "truncated")
 
 
 def test_partial_output_of_etcdctl_can_be_imported_but_not_synced(client) -> None:
     Path("in").write_text('{"header":{},"kvs":[{"key":"bW9kZQ==","mod_revision":2}],"count":1}')
     client.delete_prefix("app/")
-    assert load("--format=etcd", "--strict").returncode == 0
+    assert load("--format=etcd").returncode == 0
     client.put("app/mode", "fast")
     assert_rejected(client, "--keys-only", "--format=etcd", "--prune")
 
 
 def test_an_unrelated_deletion_is_no_harm(client) -> None:
-    Path("in").write_text("db,production\nkey,value\nmode,fast\n")
+    Path("in").write_text("db,production\n\nkey,value\nmode,fast\n")
     assert (load("--prune").returncode, values(client)) == (0, {"mode": "fast"})
 
 
 @pytest.mark.parametrize("mode", [(), ("--prune",)])
 @pytest.mark.parametrize("content", [POINTER, CONFLICT], ids=["pointer", "conflict"])
-def test_a_suspect_value_is_rejected_if_it_would_overwrite_another(client, content, mode) -> None:
+def test_a_suspect_value_is_rejected_unless_the_key_has_it(client, content, mode) -> None:
     (export("dir") / "new").write_text(content)
-    assert_rejected(client, "file 'new'", "--strict", *mode)
-    assert ("file 'new'" in load(*mode).stderr, values(client)["new"]) == (True, content)
+    assert_rejected(client, "file 'new'", *mode)
     client.put("app/new", content, content_type="text/other")
-    same = load("--strict", *mode)
+    same = load(*mode)
     assert (same.returncode, "warning" in same.stderr) == (0, False)
     client.put("app/new", "real")
-    assert_rejected(client, "overwrite 'app/new'", *mode)
+    assert_rejected(client, "file 'new'", *mode)
     assert_rejected(client, "--force", "--dry-run", *mode)
     assert (load("--force", *mode).returncode, values(client)["new"]) == (0, content)
 
@@ -126,14 +121,12 @@ def test_a_suspect_value_is_rejected_if_it_would_overwrite_another(client, conte
 @pytest.mark.parametrize("content", [POINTER, "\0GITCRYPT\0abc"], ids=["lfs", "git-crypt"])
 def test_a_renamed_placeholder_does_not_delete_the_real_value(client, content) -> None:
     (export("dir") / "mode").rename("in/renamed").write_text(content)
-    assert_rejected(client, "delete 'app/mode'", "--prune")
-    Path("in/renamed").write_text(TEMPLATE)
-    assert (load("--prune").returncode, "mode" in values(client)) == (0, False)
+    assert_rejected(client, "file 'renamed'", "--prune")
 
 
 def test_a_conflict_across_several_keys_overwrites_none(client) -> None:
     Path("in").write_text('new="\n<<<<<<< ours\n"\nmode="slow\n=======\n>>>>>>> theirs\n"\n')
-    assert_rejected(client, "overwrite 'app/mode'", "--format=env")
+    assert_rejected(client, "conflict", "--format=env")
     assert load("--format=env", "--force").returncode == 0
 
 
@@ -145,6 +138,8 @@ def test_conflict_markers_do_not_become_keys(client, key) -> None:
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_template_casts_no_doubt_on_other_keys(client, newline) -> None:
+    client.put("app/prompt", TEMPLATE)
+    client.put("app/ruler", "<<<<<<<")
     text = f'mode = "slow"\nruler = "<<<<<<<"\nprompt = """\n{TEMPLATE}"""\n'
     Path("in").write_text(text, newline=newline)
     assert (load("--format=toml").returncode, values(client)["mode"]) == (0, "slow")
@@ -155,7 +150,7 @@ def test_a_template_in_a_code_block_casts_no_doubt_on_other_keys(client, format)
     client.put("app/prompt", f"```\n{TEMPLATE}```\n")
     export(format)
     client.put("app/mode", "drifted")
-    assert load(f"--format={format}", "--strict").returncode == 0
+    assert load(f"--format={format}").returncode == 0
     assert values(client)["mode"] == SETTINGS["mode"]
 
 
@@ -164,21 +159,21 @@ def test_a_template_with_an_escaped_label_casts_no_doubt_on_other_keys(client, f
     client.put("app/prompt", "Don't explain.\n" + TEMPLATE.replace("SEARCH", 'SEARCH "$file"'))
     export(format)
     client.put("app/mode", "drifted")
-    assert load(f"--format={format}", "--strict").returncode == 0
+    assert load(f"--format={format}").returncode == 0
     assert values(client)["mode"] == SETTINGS["mode"]
 
 
 def test_a_stored_template_can_be_edited_but_not_conflicted(client) -> None:
     (file := Path("in")).write_text(f'prompt = """\n{TEMPLATE}"""\n')
-    assert load("--format=toml").returncode == 0
+    assert load("--format=toml", "--force").returncode == 0
     edit(file, "old", "older")
-    assert (load("--format=toml", "--strict").returncode, "older" in values(client)["prompt"]) == (0, True)
+    assert (load("--format=toml").returncode, "older" in values(client)["prompt"]) == (0, True)
     edit(file, "older\n", CONFLICT)
     assert_rejected(client, "conflict", "--format=toml")
 
 
 @pytest.mark.slow
-def test_a_token_that_cannot_compare_a_suspect_value_gets_a_warning(tmp_path, monkeypatch) -> None:
+def test_a_token_that_cannot_compare_a_suspect_value_needs_force(tmp_path, monkeypatch) -> None:
     admin = f"rkv_{secrets.token_hex(8)}_{secrets.token_hex(32)}"
     with Node(data_dir=tmp_path / "node", auth="tokens", bootstrap_token=admin) as node:
         monkeypatch.chdir(tmp_path)
@@ -186,33 +181,31 @@ def test_a_token_that_cannot_compare_a_suspect_value_gets_a_warning(tmp_path, mo
         made = run_text("token", "create", "ci", "--write=app/", env={"RAFTKV_TOKEN": admin})
         monkeypatch.setenv("RAFTKV_TOKEN", re.search(r"rkv_\w+", made.stdout)[0])
         Path("in").write_text(f'prompt = """\n{TEMPLATE}"""\n')
-        done = load("--format=toml")
-        assert (done.returncode, "could not compare" in done.stderr) == (0, True)
+        assert "--force" in load("--format=toml").stderr
+        assert load("--format=toml", "--force").returncode == 0
 
 
 @pytest.mark.needs("git")
 @pytest.mark.parametrize("fault", ["fails", "is missing"])
 @pytest.mark.parametrize("is_sparse", [False, True])
 @pytest.mark.parametrize("init", ["git init", "git init --separate-git-dir elsewhere"])
-def test_without_git_a_strict_sync_deletes_only_if_the_checkout_is_not_sparse(
+def test_without_git_a_sync_deletes_only_if_the_checkout_is_not_sparse(
     client, monkeypatch, fault, is_sparse, init
 ) -> None:
     export("dir")
     shell(f"{init}; git add in; git sparse-checkout {'set in' if is_sparse else 'disable'}")
-    assert "warning" not in load("--prune", "--strict").stderr
     if fault == "fails":
         shell("echo damaged > $(git rev-parse --git-dir)/index")
     else:
         monkeypatch.setenv("PATH", "")
     Path("in/mode").write_text("slow")
     for options in (("--prune",), ()):
-        done = load("--strict", *options)
-        assert (done.returncode, "Git could not" in done.stderr) == (0, True)
+        assert load(*options).returncode == 0
     Path("in/mode").unlink()
     if is_sparse:
-        assert_rejected(client, "Git could not", "--prune", "--strict", "--max-deletes=1")
-    done = load("--prune", *([] if is_sparse else ["--strict"]))
-    assert ("Git could not" in done.stderr, "mode" in values(client)) == (True, False)
+        assert_rejected(client, "Git could not", "--prune", "--max-deletes=1")
+    done = load("--prune", *["--force"] * is_sparse)
+    assert (done.returncode, "mode" in values(client)) == (0, False)
 
 
 @pytest.mark.parametrize(
@@ -234,21 +227,20 @@ def test_an_env_export_that_contradicts_itself_is_rejected(client, pattern, repl
 )
 def test_a_variable_can_be_removed_from_an_env_export(client, pattern, replacement, removed) -> None:
     edit(export("env"), pattern, replacement)
-    assert load("--prune", "--strict").returncode == 0
+    assert load("--prune").returncode == 0
     assert values(client) == {key: value for key, value in SETTINGS.items() if key != removed}
 
 
 def test_a_variable_can_be_replaced_by_a_comment(client) -> None:
     edit(export("env"), r"DB_PORT.*", "# The port comes from the environment.\nSIZE=7")
-    done = load("--strict")
+    done = load()
     assert (done.returncode, values(client)) == (0, SETTINGS | {"SIZE": "7"})
-    assert "'db/port' is not imported" in done.stderr
 
 
 def test_a_leftover_comment_does_not_reach_into_the_next_env_export(client) -> None:
     text = (file := export("env")).read_text()
     file.write_text(f'{text}# raftkv key: "z/removed"\n{text.splitlines()[0]}\nSIZE=7\n')
-    assert (load("--strict").returncode, values(client)) == (0, SETTINGS | {"SIZE": "7"})
+    assert (load().returncode, values(client)) == (0, SETTINGS | {"SIZE": "7"})
 
 
 def test_an_override_appended_to_an_env_export_is_rejected(client) -> None:
@@ -258,7 +250,7 @@ def test_an_override_appended_to_an_env_export_is_rejected(client) -> None:
     second_export = f"{text.splitlines()[0]}\nDB_HOST=other\n"
     for addition in (second_export, '# raftkv key: "db-host"\nDB_HOST=other\n', "a.b=1\nA_B=2\n"):
         file.write_text(text + addition)
-        assert (load("--strict").returncode, values(client)["db/host"]) == (0, "db")
+        assert (load().returncode, values(client)["db/host"]) == (0, "db")
 
 
 def test_an_env_export_may_repeat_a_variable_with_the_same_value(client) -> None:
@@ -274,7 +266,7 @@ def test_an_export_in_a_subfolder_keeps_its_names_and_types(client, omitted) -> 
     expected = {key.replace("app/", "app/sites/eu/"): item for key, item in state(client).items()}
     Path("in/sites").mkdir(parents=True)
     export("dir", "in/sites/eu")
-    assert (load("--prune").returncode, state(client)) == (0, expected)
+    assert (load("--prune", "--force").returncode, state(client)) == (0, expected)
     assert_in_sync()
     shell(f"git init; git add .; cd in/sites/eu; git update-index --skip-worktree {omitted}; rm {omitted}")
     assert_rejected(client, "delete 'app/sites/eu/db'", "--prune")
@@ -291,19 +283,19 @@ def test_two_different_files_for_one_key_are_rejected(client, folder) -> None:
     assert load().returncode == 0
 
 
-def test_a_strict_sync_replaces_every_key_only_if_the_limit_is_their_number(client) -> None:
+def test_a_sync_replaces_every_key_only_if_the_limit_is_their_number(client) -> None:
     Path("in").write_text("other: x")
-    assert_rejected(client, "needs --max-deletes 3", "--prune", "--strict")
-    assert_rejected(client, "needs --max-deletes 3", "--prune", "--strict", "--max-deletes=10")
-    assert_rejected(client, "--max-deletes is 2", "--prune", "--strict", "--max-deletes=2")
-    done = load("--prune", "--strict", "--max-deletes=3")
-    assert (done.returncode, "keeps none" in done.stderr, values(client)) == (0, True, {"other": "x"})
+    assert_rejected(client, "keeps none", "--prune")
+    assert_rejected(client, "keeps none", "--prune", "--max-deletes=10")
+    assert_rejected(client, "--max-deletes is 2", "--prune", "--max-deletes=2")
+    done = load("--prune", "--max-deletes=3")
+    assert (done.returncode, values(client)) == (0, {"other": "x"})
 
 
 def test_a_limit_does_not_allow_deleting_a_queue(client) -> None:
     client.queue("app/mail").put("letter")
     Path("in").write_text("other: x")
-    assert_rejected(client, "a queue", "--prune", "--strict", f"--max-deletes={len(state(client))}")
+    assert_rejected(client, "a queue", "--prune", f"--max-deletes={len(state(client))}")
 
 
 @pytest.mark.slow
@@ -322,7 +314,7 @@ def test_the_recipe_rejects_an_error_page_for_a_small_prefix(client, monkeypatch
 def test_a_removed_or_undeclared_submodule_matters_only_if_it_has_keys(client, script) -> None:
     export("dir")
     shell(f"git init; git add .; git update-index --add --cacheinfo 160000,{'1' * 40},in/tools; {script}")
-    assert load("--prune", "--strict").returncode == 0
+    assert load("--prune").returncode == 0
     client.put("app/tools/key", "x")
     assert_rejected(client, "submodule", "--prune")
 
@@ -349,4 +341,4 @@ def test_a_sparse_checkout_may_omit_a_submodule_without_keys(client) -> None:
 def test_a_renamed_file_that_git_calls_broken_does_not_delete_the_real_value(client, script) -> None:
     export("dir")
     shell(f"git init; rm in/mode; {script}")
-    assert_rejected(client, "delete 'app/mode'", "--prune")
+    assert_rejected(client, "'new'", "--prune")

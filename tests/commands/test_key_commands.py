@@ -72,13 +72,14 @@ def test_cas_sets_the_content_type_and_the_ttl(client, key, condition) -> None:
 def test_an_import_uses_the_singular_on_a_terminal(client) -> None:
     client.put("app/b", "", ttl_s=1000)
     rest = run_bytes("kv", "export", "--prefix=app/", "--with-end").stdout.partition(b"\n")[2]
+    rest = re.sub(rb',"expires_in_ms":[0-9]+', b"", rest)  # as in an older export
     done = on_terminal(lambda: run_bytes("kv", "import", "-", stdin=rest))
     assert all(text in done.stderr for text in (b"1 line was", b"lacks 1 line that", b"1 key had"))
 
 
-@pytest.mark.parametrize("options", [(), ("--strict",), ("--dry-run",)])
+@pytest.mark.parametrize("options", [(), ("--force",), ("--dry-run",)])
 @pytest.mark.parametrize(
-    ("prefix", "key", "warnings"),
+    ("prefix", "key", "merges"),
     [
         ("shop", "db", 1),
         ("eu/v2", "db", 1),
@@ -88,24 +89,26 @@ def test_an_import_uses_the_singular_on_a_terminal(client) -> None:
         ("", "db", 0),
     ],
 )
-def test_an_import_warns_once_if_the_prefix_merges_with_a_name(
-    client, options, prefix, key, warnings
-) -> None:
-    text = f"key,value\n{key},1\n{key}2,2\n"
-    done = run_bytes("kv", "import", "-", f"--prefix={prefix}", *options, stdin=text.encode())
-    assert (done.returncode, done.stderr.count(b"warning")) == (0, warnings)
-    assert (f"becomes '{prefix}{key}'" in done.stderr.decode()) == bool(warnings)
-    assert (prefix + key in created(client).split()) != ("--dry-run" in options)
+def test_a_prefix_that_merges_with_a_name_needs_force(client, options, prefix, key, merges) -> None:
+    done = run_bytes("kv", "import", "-", f"--prefix={prefix}", *options, stdin=f"{key}: 1".encode())
+    is_rejected = bool(merges) and "--force" not in options
+    assert (done.returncode, f"become '{prefix}{key}'" in done.stderr.decode()) == (
+        2 * is_rejected,
+        is_rejected,
+    )
+    assert (prefix + key in created(client).split()) != (is_rejected or "--dry-run" in options)
 
 
 @pytest.mark.parametrize(
-    ("value", "warns"),
+    ("value", "needs_shell"),
     [("it's", False), (r"\d$", False), ("it's $5", True), ("a\nb", False), ("a\r\nb", True)],
 )
-def test_an_env_export_warns_of_escapes(client, value, warns) -> None:
+def test_an_env_file_gets_shell_escapes_only_on_request(client, tmp_path, value, needs_shell) -> None:
     client.put("app/a", value)
-    done = run_text("kv", "export", "--format=env")
-    assert (done.returncode, "'app/a'" in done.stderr) == (0, warns)
+    done = run_text("kv", "export", f"--file={tmp_path}/.env")
+    assert (done.returncode, "--format env" in done.stderr) == (2 * needs_shell, needs_shell)
+    for option in ("--format=env", f"--file={tmp_path}/.envrc"):
+        assert run_text("kv", "export", option).returncode == 0
 
 
 @pytest.mark.parametrize("value", ["@private", "@@x", "@", "-", "--", ""])

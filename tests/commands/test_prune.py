@@ -44,6 +44,11 @@ def client(shared_node, monkeypatch):
 
 
 def prune(text: str, *options: str):
+    """`app/old` is the only key at first, so most syncs replace all keys."""
+    return guarded_prune(text, "--force", *options)
+
+
+def guarded_prune(text: str, *options: str):
     return run_bytes("kv", "import", "-", "--prefix=app/", "--prune", "--yes", *options, stdin=text.encode())
 
 
@@ -62,14 +67,17 @@ def test_it_is_atomic_and_a_second_run_writes_nothing(client, format) -> None:
 
 
 def test_a_directory_is_pruned_only_if_every_file_is_imported(client, tmp_path) -> None:
-    words = ("kv", "import", str(tmp_path), "--prefix=app/", "--prune", "--yes")
-    (tmp_path / ".git").mkdir()
+    words = ("kv", "import", str(tmp_path), "--prefix=app/", "--prune", "--yes", "--max-deletes=1")
+    (tmp_path / ".svn").mkdir()
     (tmp_path / "large").write_bytes(bytes(2 << 20))
+    assert run_text(*words, "--dry-run").returncode == 2
     assert (run_text(*words).returncode, names(client)) == (2, ["old"])
     (tmp_path / "large").write_bytes(bytes(1100 << 10))
     os.mkfifo(tmp_path / "pipe")
     assert (run_text(*words).returncode, names(client)) == (2, ["old"])
     (tmp_path / "pipe").unlink()
+    preview = run_text(*words, "--dry-run")
+    assert (preview.returncode, names(client)) == (0, ["old"]), preview.stderr
     assert (run_text(*words).returncode, names(client)) == (0, ["large"])
     assert run_text(*words).stdout.startswith("written 0  deleted 0  unchanged 1")
 
@@ -86,14 +94,15 @@ def test_a_directory_is_pruned_only_if_every_file_is_imported(client, tmp_path) 
         ('{"key":"a","op":"incr"}', "", "not a plain key"),
         ('{"key":"a","value":"1","ttl":"5s"}', "", "not a plain key"),
         ('{"key":"a","value":"1","content_type":5}', "", "not text"),
-        ('{"key":"a","value":"1","content_type":"bad"}', "", "media type"),
-        ('{"key":"a","value":"1","content_type":"bad"}', "--dry-run", "media type"),
-        (MANY + "? " + "k" * 2000 + "\n: x\n", "", "key_too_large"),
+        ('{"key":"a","value":"1","content_type":"bad"}', "--force", "media type"),
+        ('{"key":"a","value":"1","content_type":"bad"}', "--force --dry-run", "media type"),
+        (MANY + "? " + "k" * 2000 + "\n: x\n", "--force", "key_too_large"),
         ("a: 1\n---\nb: 2\n", "", "--document"),
         ('{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"count":2}', "--format=etcd", "1 of 2"),
         ("app/old: x", "", "--strip-prefix"),
-        ("key,value\nold ,x\n", "", "stray spaces"),
+        ('"old ": x', "", "stray spaces"),
         ("key,value\n\x1b[32mold\u200b\x01,x\n", "", "invisible"),
+        ("404: Not Found", "", "keeps none"),
         ("a: 1", "--prefix=app", "slash"),
         ("a: 1", "--partial", "--partial"),
         ("a: 1", "--exit-code", "--dry-run"),
@@ -102,13 +111,13 @@ def test_a_directory_is_pruned_only_if_every_file_is_imported(client, tmp_path) 
 )
 def test_unreliable_input_writes_nothing(client, text, options, cause) -> None:
     before = client.revision()
-    done = prune(text, *options.split())
+    done = guarded_prune(text, *options.split())
     assert (done.returncode, client.revision()) == (2, before)
     assert cause in done.stderr.decode()
 
 
 def test_unusual_names_are_accepted_if_they_replace_no_similar_key(client) -> None:
-    assert (prune('"app/new ": x').returncode, names(client)) == (0, ["app/new "])
+    assert (guarded_prune('"app/new ": x', "--max-deletes=1").returncode, names(client)) == (0, ["app/new "])
 
 
 def test_a_dry_run_lists_the_drift_except_for_leased_keys(client) -> None:

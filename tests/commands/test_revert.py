@@ -124,9 +124,9 @@ def test_an_export_at_a_revision_equals_the_export_of_that_time(client, tmp_path
     with_large = client.put("a/session", "", ttl_s=1000).revision
     compact(client)
     then = client.delete("a/large").revision
-    expected = run_text("kv", "export", "--with-end").stdout
+    expected = run_text("kv", "export", "--no-ttl").stdout
     run_text("kv", "del", "--all", "--yes")
-    assert run_text("kv", "export", "--with-end", "--revision", str(then)).stdout == expected
+    assert run_text("kv", "export", "--no-ttl", "--revision", str(then)).stdout == expected
     words = ("kv", "export", "--prefix", "a/l", "--format", "dir", "--file", str(tmp_path / "out"))
     assert run_text(*words, "--revision", str(with_large - 1)).returncode == 3
     run_text(*words, "--revision", str(with_large))

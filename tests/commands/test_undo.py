@@ -88,7 +88,7 @@ def write_randomly(client, random: Random, count: int, ttls=(None,)) -> set[str]
         "del --prefix a/ --yes",
         "import {file} --prefix a/",
         "import {file} --prefix a/ --partial",
-        "import {file} --prefix a/ --prune --yes",
+        "import {file} --prefix a/ --prune --yes --force",
         "revert --all --to-revision {revision} --yes",
     ],
 )

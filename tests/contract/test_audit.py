@@ -111,7 +111,7 @@ async def test_a_validated_deletion_is_marked_as_a_dry_run(tmp_path: Path, monke
     }
     await node.http("PUT", "/v1/kv/p/old", b"", headers)
     sync, text = (
-        ("kv", "import", "-", "--prefix=p/", "--prune", "--yes"),
+        ("kv", "import", "-", "--prefix=p/", "--prune", "--yes", "--force"),
         json.dumps(dict.fromkeys("abcd", "")),
     )
     done = await asyncio.to_thread(run_bytes, *sync, stdin=text.encode(), env=env)

@@ -6,6 +6,7 @@ import json
 import subprocess
 import tempfile
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 import yaml
@@ -47,10 +48,7 @@ def test_every_format_round_trips_through_a_node(kv, client, data):
     for format in EXPORT_FORMATS:
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, f"out.{format}")
-            options = ["--with-end"] if format == "ndjson" else []
-            result = kv(
-                "export", "--prefix=from/", "--strip-prefix", "--format", format, "--file", path, *options
-            )
+            result = kv("export", "--prefix=from/", "--strip-prefix", "--format", format, "--file", path)
             if format in ("env", "properties") and result.exit_code == 2:
                 assert "is binary" in result.stderr or "would both be" in result.stderr
                 assert not path.exists()
@@ -224,7 +222,10 @@ async def test_a_file_that_exceeds_the_quota_halfway_writes_nothing(node):
         ("a.tsv", b"key\tvalue"),
         ("a.csv.gz", b"key,value"),
         ("a.ndjson.gz", b'{"key":"a"'),
-        ("a.json", b'{"key":"a"'),
+        ("backup.2026-01-02", b'{"key":"a"'),
+        (".envrc", b"# Environment"),
+        ("vars.sh", b"# Environment"),
+        ("app.env.local", b"# Environment"),
     ],
 )
 def test_the_name_of_an_export_chooses_its_format(kv, client, tmp_path, name, start):
@@ -253,24 +254,24 @@ def test_helm_values_render_the_same_chart_after_an_import_and_an_export(kv):
     assert workloads[0] == workloads[1] != []
 
 
-@pytest.mark.parametrize(
-    ("name", "data"),
-    [
-        ("a.properties.gz", {"logo": b"\xff"}),
-        ("a.toml", {"a": b"1"}),
-    ],
-)
-def test_an_export_is_ndjson_if_the_format_of_its_name_is_impossible(kv, client, tmp_path, name, data):
-    for key, value in data.items():
-        client.put(key, value)
+@pytest.mark.parametrize("name", ["a.json", "a.json.gz", "a.toml", "a.ini", "a.conf", ".bashrc"])
+def test_an_export_asks_for_the_format_if_its_name_does_not_settle_it(kv, client, tmp_path, name):
+    client.put("a", "1")
     result = kv("export", "--file", tmp_path / name)
-    assert result.exit_code == 0
-    assert "writing NDJSON, since" in result.stderr
-    assert kv("import", tmp_path / name, "--prefix", "copy/").exit_code == 0
-    assert stored(client, "copy/") == data
+    assert (result.exit_code, "--format" in result.stderr, list(tmp_path.glob(name))) == (2, True, [])
+    for option in ("--format=ndjson", "--with-end"):
+        assert kv("export", "--file", tmp_path / name, option).exit_code == 0
+        assert kv("import", tmp_path / name).exit_code == 0
 
 
-@pytest.mark.parametrize("name", ["a.env", ".env.local"])
+def test_an_export_fails_if_the_format_of_its_name_cannot_hold_a_key(kv, client, tmp_path):
+    client.put("logo", b"\xff")
+    result = kv("export", "--file", tmp_path / "a.properties")
+    assert (result.exit_code, "is binary" in result.stderr) == (2, True)
+    assert not (tmp_path / "a.properties").exists()
+
+
+@pytest.mark.parametrize("name", ["a.env", ".env.local", ".envrc"])
 @pytest.mark.parametrize(
     "data", [{"logo": b"\xff"}, {"a-b": b"1", "a/b": b"2"}, {"OPTIND": b"a[$(echo 1)]"}], ids=str
 )
@@ -286,50 +287,71 @@ def test_an_env_file_is_kept_if_the_export_would_be_unsafe_to_source(kv, client,
     result = kv("export", "--file", path)
     assert (result.exit_code, path.read_text()) == (2, before)
     assert all(repr(key) in result.stderr for key in data)
-    explicit = kv("export", "--file", path, "--format", "ndjson")
-    assert (explicit.exit_code, "Do not source" in explicit.stderr) == (0, True)
-    assert "Do not source" in kv("export", "--file", tmp_path / ".envrc").stderr
+    assert kv("export", "--file", path, "--format", "ndjson").exit_code == 0
 
 
-def test_a_default_export_imports_without_a_warning_unless_it_is_strict(kv, client):
-    client.put("a", "1")
-    exported = kv("export").stdout_bytes
-    assert messages(kv("import", "-", stdin=exported)) == ""
-    strict = kv("import", "-", "--strict", stdin=exported)
-    assert (strict.exit_code, "--with-end" in strict.stderr) == (0, True)
-
-
-def test_a_sync_requires_the_checksum_only_if_the_export_announces_it(kv, client):
+@pytest.mark.parametrize("source", ["command", "client", "HTTP"])
+def test_an_export_that_is_cut_between_lines_is_rejected(kv, client, source):
     client.put("p/a", "1")
     client.put("p/b", "2")
-    whole = kv("export", "--prefix=p/", "--strip-prefix", "--with-end").stdout_bytes
-    sync = ("import", "-", "--prefix=p/", "--prune", "--dry-run")
-    intact = kv(*sync, stdin=whole)
-    assert (intact.exit_code, "truncated" in intact.stderr) == (0, False)
-    cut = kv(*sync, stdin=whole.splitlines(keepends=True)[0])
+    with urlopen(f"{client.endpoints[0]}/v1/export") as response:
+        sources = {"command": kv("export").stdout_bytes, "client": b"".join(client.export_lines())}
+        whole = sources.get(source, response.read())
+    intact = kv("import", "-", stdin=whole)
+    assert (intact.exit_code, messages(intact)) == (0, "")
+    cut = kv("import", "-", stdin=whole.splitlines(keepends=True)[0])
     assert (cut.exit_code, "truncated" in cut.stderr) == (1, True)
-    unverified = kv(*sync, "--strict", stdin=kv("export", "--prefix=p/", "--strip-prefix").stdout_bytes)
-    assert (unverified.exit_code, "truncated" in unverified.stderr) == (0, True)
 
 
-def test_a_strict_import_rejects_a_doubt_but_no_other_warning(kv, client):
-    result = kv("import", "-", "--strict", stdin=b"a: 1\n---\nb: 2\n")
-    assert (result.exit_code, stored(client)) == (2, {})
-    assert "it has 2 documents" in result.stderr
-    assert kv("import", "-", "--strict", stdin=b"A=${B}\n").exit_code == 0
+def test_an_export_whose_end_line_is_dropped_announces_none(kv, client):
+    client.put("a", "1")
+    request = Request(f"{client.endpoints[0]}/v1/export", headers={"User-Agent": "raftkv-python"})
+    with urlopen(request) as response:  # The command of 0.11.0 saves all but the last line.
+        of_old_client = response.readline()
+    assert kv("export", "--no-end").stdout_bytes == of_old_client
+    result = kv("import", "-", "--strict", stdin=of_old_client)
+    assert (result.exit_code, messages(result)) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("line", "is_valid"),
+    [
+        ('"value":"1","content_type":"text"', False),
+        ('"value":"1","ttl":"soon"', False),
+        ('"value":"1","note":"x"', False),
+        ('"value":"1","if_revision":0', False),
+        ('"value":"1","if_revision":"0"', False),
+        (f'"value":"{"x" * (2 << 20)}"', False),
+        ('"op":"incr","by":"one"', False),
+        ('"op":"increment"', False),
+        ('"op":"incr"', True),
+        ('"op":"append","value":"1"', True),
+        ('"op":"touch","ttl":"1h"', True),
+        ('"op":"delete"', True),
+        ('"op":"get"', True),
+        ('"value":"1","idempotency_key":"once-only-0123456789","idempotency_ttl":"1h"', True),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_a_dry_run_rejects_what_the_import_rejects(kv, client, line, is_valid):
+    revision = client.put("a", "0").revision
+    text = f'{{"key":"new","value":"1","if_revision":0}}\n{{"key":"a",{line}}}\n'.encode()
+    preview = kv("import", "-", "--dry-run", stdin=text)
+    assert (preview.exit_code, "line 2: " in preview.stderr) == (0 if is_valid else 2, not is_valid)
+    assert ("1 created" in preview.stderr, client.revision()) == (True, revision)
+    assert kv("import", "-", stdin=text).exit_code == preview.exit_code
+
+
+def test_a_dry_run_rejects_a_file_that_is_too_large(kv, tmp_path):
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in/large").write_bytes(bytes(2 << 20))
+    assert kv("import", tmp_path / "in", "--dry-run").exit_code == 2
 
 
 def test_a_word_keeps_its_quotes_in_a_list_that_also_has_it_without(kv):
     text = b'a: [no, "no", {b: "0644", c: 0644}, no]\n'
     assert kv("import", "-", stdin=text).exit_code == 0
     assert yaml.safe_load(kv("export", "--format", "yaml").stdout) == yaml.safe_load(text)
-
-
-def test_an_export_says_which_documents_it_writes_as_text(kv, client):
-    client.put("a", '{"b": 1}', content_type="application/json")
-    result = kv("export", "--format", "json")
-    assert json.loads(result.stdout) == {"a": '{"b": 1}'}
-    assert "exported as text, such as 'a'" in result.stderr
 
 
 def test_piped_rows_are_unambiguous_for_any_key_and_value(kv, client):

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
@@ -28,7 +27,7 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.connection import given_connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
-from cluster.commands.keys.export import save_ndjson
+from cluster.commands.keys.export_file import ExportFile, export_file_options
 from cluster.commands.keys.selection import Keys, keys_options
 from cluster.commands.output import (
     escaped,
@@ -40,13 +39,15 @@ from cluster.commands.output import (
     value_cell,
 )
 from cluster.commands.progress import ProgressBar
-from raftkv.api.wire.responses import encode_json, envelope
+from cluster.formats import EXPORT_FORMATS, ndjson
+from raftkv.api.wire.responses import envelope
 from raftkv.backup.reading.changes import Changed, Changes
 from raftkv.backup.reading.moments import NotRestorable, text_of
 from raftkv.backup.reading.recovery import BackupHistory, Recovered, Target, choose_cluster, read_history
 from raftkv.backup.reading.replay import Reporter
 from raftkv.backup.tiered.objects import Objects
 from raftkv.client.encoding import key_text
+from raftkv.kv.machine import Machine
 from raftkv.model import Item, key_fields
 from raftkv.restore.values import with_value
 
@@ -79,18 +80,14 @@ Examples:
   raftkv backup export --prefix app/ --to-revision 57 --file app.ndjson --from file:///mnt/backup"""
 )
 @keys_options
-@click.option(
-    "--file",
-    "path",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="Write to this file instead of stdout.",
-)
+@export_file_options([format for format in EXPORT_FORMATS if format != "dir"])
 @cluster_store_option
 @target_options
-def export(keys: Keys, path: Path | None, store_options: StoreOptions, target: Target) -> None:
-    """Export keys from a restore point as NDJSON, for use with `raftkv kv import`.
+def export(keys: Keys, file: ExportFile, store_options: StoreOptions, target: Target) -> None:
+    """Export keys from a restore point, for use with `raftkv kv import`.
 
     The cluster does not need to be running. If you specify neither KEY nor --prefix, all keys are exported.
+    A key that expires is exported with the time that it had left at the restore point.
     """
     location = locate_store(store_options)
     url, target = location.url, location.complete(target)
@@ -100,8 +97,16 @@ def export(keys: Keys, path: Path | None, store_options: StoreOptions, target: T
                 f"raftkv: {escaped(key_text(keys.start))} did not exist at that restore point", err=True
             )
             sys.exit(EXIT_NOT_FOUND)
-        items = (with_value(item, objects) for item in items_of(recovered.machine.view(keys.start, keys.end)))
-        save_ndjson((encode_json(envelope(item)) + b"\n" for item in items), path)
+        file.save(_export_lines(recovered.machine, keys, objects))
+
+
+def _export_lines(machine: Machine, keys: Keys, objects: Objects) -> Iterator[bytes]:
+    for item in items_of(machine.view(keys.start, keys.end)):
+        fields = envelope(with_value(item, objects))
+        if item.lease and (lease := machine.leases.get(item.lease)):
+            fields["expires_in_ms"] = max(0, machine.lease_end_ms(lease) - machine.log_time_ms)
+        yield ndjson.encoded(fields)
+    yield ndjson.encoded({"_end": True, "revision": machine.revision})
 
 
 @click.command(

@@ -7,7 +7,7 @@ revert.py       `kv revert`; `undo.py` plans its `--undo`, and `revert_advice.py
 undo_command.py prints the command that undoes a bulk command; `interrupts.py` keeps it complete after Ctrl-C
 reverting.py    previews a plan and `writing.py` writes it, for both kinds of revert and `kv import --prune`
 watch.py        `raftkv watch`
-export.py       `kv export`
+export.py       `kv export`; `export_file.py` writes its output, and that of `backup export`
 import_.py      the options of `kv import`; `import_file.py`, `import_prune.py` and `import_etcd.py` do the
                 work. `import_dry_run.py` shows what would change, `import_capacity.py` whether it fits,
                 and `import_checks.py` whether damaged input would do harm

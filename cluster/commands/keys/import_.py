@@ -22,7 +22,7 @@ from cluster.commands.keys.reverting import BulkChange
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import suggesting_undo
 from cluster.commands.output import no_trunc_option, output_option
-from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
+from cluster.formats import CSV_DIALECTS, ENV_DIALECTS, IMPORT_FORMATS
 from raftkv.client import Client
 
 
@@ -33,8 +33,8 @@ class _Arguments:
     dialect: str | None
     document: str | None
     partial: bool | None
-    strict: bool
     force: bool
+    no_ttl: bool
     prefix: str | None
     prune: bool
     max_deletes: int | None
@@ -60,7 +60,7 @@ def _document(ctx: click.Context, option: click.Parameter, value: str | None) ->
 Examples:
   raftkv kv import backup.ndjson.gz
   raftkv kv import config.yaml --prefix app/ --dry-run
-  raftkv kv import config.yaml --prefix app/ --prune --strict --max-deletes 10
+  raftkv kv import config.yaml --prefix app/ --prune --max-deletes 10
   consul kv export | raftkv kv import -
   raftkv kv import --from-etcd 10.0.0.1:2379,10.0.0.2:2379""",
 )
@@ -70,8 +70,9 @@ Examples:
 )
 @click.option(
     "--dialect",
-    type=click.Choice(ENV_DIALECTS),
-    help="Parse FILE using the .env syntax of python-dotenv, Node.js dotenv, or `docker run --env-file`.",
+    type=click.Choice(ENV_DIALECTS + CSV_DIALECTS),
+    help="Parse FILE using the .env syntax of python-dotenv, Node.js dotenv, or `docker run --env-file`. In "
+    "CSV, `spreadsheet` removes the apostrophe that marks a cell as text, and `plain` keeps cells unchanged.",
 )
 @click.option(
     "--document",
@@ -85,11 +86,12 @@ Examples:
     help="Import the remaining keys if the cluster rejects some. [default: only for NDJSON]",
 )
 @click.option(
-    "--strict",
-    is_flag=True,
-    help="Reject ambiguous or incomplete input and suspicious deletions instead of printing a warning.",
+    "--strict", is_flag=True, expose_value=False, help="Reject ambiguous or incomplete input. Always enabled."
 )
-@click.option("--force", is_flag=True, help="Accept input that looks incomplete or damaged.")
+@click.option(
+    "--force", is_flag=True, help="Accept input that looks incomplete or damaged, and suspicious deletions."
+)
+@click.option("--no-ttl", is_flag=True, help="Import keys that had a TTL or lease as permanent keys.")
 @click.option(
     "--prefix", help="Prefix to add to every key. With --from-etcd, copy only the keys with this prefix."
 )
@@ -130,18 +132,16 @@ def import_(**given: Any) -> None:
     of `consul kv export` or `etcdctl get -w json`. It can be compressed with gzip. Use - to read from stdin.
 
     If the input is malformed, nothing is written. The exception is piped NDJSON, which is written as it
-    arrives. Ambiguous input causes a warning, or is rejected if you set --strict. Each key is written exactly
-    once, even if nodes fail during the import. Leases are not imported from files, so keys that had a TTL
-    become permanent, and locks are no longer held.
+    arrives. Each key is written exactly once, even if nodes fail during the import. An exported key expires
+    after the time that it had left, and locks are no longer held.
 
-    Input that looks incomplete or damaged, such as a Git LFS pointer, is rejected if an existing key would be
-    deleted or overwritten as a result. Otherwise it causes a warning, or is rejected if you set --strict.
-    An export that was made with --with-end must have its end line, unless you set --force.
+    Ambiguous input is rejected, and the error names the option that resolves it. Input that looks incomplete
+    or damaged, such as a truncated export or a Git LFS pointer, is rejected unless you set --force.
 
     With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
-    skipped. Empty or ambiguous input is rejected. Use --max-deletes and --strict to guard against input that
-    only looks valid. If another client writes one of the keys concurrently, its write is kept and the command
-    exits with code 4.
+    skipped. Empty input is rejected, and input that keeps none of the existing keys needs --force. Use
+    --max-deletes to guard against input that only looks valid. If another client writes one of the keys
+    concurrently, its write is kept and the command exits with code 4.
 
     With --from-etcd, the command copies keys and leases, and then replicates changes continuously. When you
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,
@@ -163,8 +163,8 @@ def _check_modes(args: _Arguments) -> None:
         raise click.UsageError("--exit-code needs --dry-run")
     if args.max_deletes is not None and not args.prune:
         raise click.UsageError("--max-deletes needs --prune")
-    if args.prune and (args.from_etcd is not None or args.partial):
-        raise click.UsageError("--prune cannot be combined with --partial or --from-etcd")
+    if args.prune and (args.from_etcd is not None or args.partial or args.no_ttl):
+        raise click.UsageError("--prune cannot be combined with --partial, --no-ttl or --from-etcd")
     if args.prune and not (args.prefix or "").endswith("/"):
         raise click.UsageError("--prune needs a --prefix that ends with a slash, such as app/")
 
@@ -172,15 +172,16 @@ def _check_modes(args: _Arguments) -> None:
 def _check_file_options(args: _Arguments) -> None:
     if args.once or (args.yes and not args.prune):
         raise click.UsageError("--once and --yes need --from-etcd. --yes also applies to --prune")
-    if args.dialect and args.format not in (None, "env"):
-        raise click.UsageError("--dialect is only for --format env")
+    format = "csv" if args.dialect in CSV_DIALECTS else "env"
+    if args.dialect and args.format not in (None, format):
+        raise click.UsageError(f"--dialect {args.dialect} is only for --format {format}")
 
 
 def _import_etcd(urls: str, args: _Arguments) -> None:
-    file_options = args.format, args.dialect, args.document, args.strict, args.force, args.dry_run
+    file_options = args.format, args.dialect, args.document, args.no_ttl, args.force, args.dry_run
     if any(file_options) or args.partial is not None:
         raise click.UsageError(
-            "--format, --dialect, --document, --partial, --force, --strict and --dry-run need a FILE"
+            "--format, --dialect, --document, --partial, --force, --no-ttl and --dry-run need a FILE"
         )
     from cluster.commands.keys import import_etcd  # The import of a file doesn't need to load this.
 
@@ -196,8 +197,8 @@ def _import_file(file: str, args: _Arguments) -> None:
     options = ImportOptions(
         prefix=args.prefix or "",
         partial=args.partial,
-        strict=args.strict,
         force=args.force,
+        no_ttl=args.no_ttl,
         as_json=args.output == "json",
         reports_drift=args.exit_code,
         deletes_max=args.max_deletes,

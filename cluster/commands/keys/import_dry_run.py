@@ -49,7 +49,7 @@ class Change(NamedTuple):
 class DryRun:
     """Collects the effect of each record, in the order of the file.
 
-    Operations other than put and delete are only listed by name, and conditions are not evaluated.
+    Operations other than put and delete are only listed by name.
     """
 
     def __init__(self, unchanged: int = 0) -> None:
@@ -60,6 +60,14 @@ class DryRun:
     def add_difference(self, difference: Difference) -> None:
         self._counts[difference.kind] += 1
         self.changes.append(Change.of(difference))
+
+    def meets_condition(self, record: Record, stored: Mapping[str, Any] | None) -> bool:
+        """Whether the record's `if_revision` would hold. A key that an earlier record has written has a
+        revision that can't be predicted."""
+        wanted = record.operation.get("if_revision")
+        if wanted is not None and record.key in self._planned:
+            return (wanted == 0) == (self._planned[record.key] is None)
+        return wanted in (None, stored["mod_revision"] if stored else 0)
 
     def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
         """`stored` is the key's current item, or None if it doesn't exist."""

@@ -2,9 +2,10 @@
 
 - A partial import streams the records as one batch, and reports those that the cluster rejects.
 - A complete import begins with validation, which writes nothing but shows that the cluster accepts every
-  put. The file is then written as one transaction if it has only plain puts and fits into one, and otherwise
+  line. The file is then written as one transaction if it has only plain puts and fits into one, and otherwise
   as a batch, provided that there is space for all of it (`import_capacity.py`).
-- A dry run only reads each key, and collects the differences in a `DryRun`. It also checks the quotas.
+- A dry run validates too. It then reads each key, collects the differences in a `DryRun`, and checks the
+  quotas.
 
 A batch is not atomic, so after a failure the message says how much may have been written.
 """
@@ -16,8 +17,8 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
-from itertools import count
+from dataclasses import dataclass, replace
+from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,15 +27,14 @@ import click
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_capacity import CapacityCheck, size_after
-from cluster.commands.keys.import_checks import MESSAGES_MAX, ImportOptions, InputChecks
+from cluster.commands.keys.import_checks import ImportOptions, InputChecks
 from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.undo_command import UndoReport
-from cluster.commands.keys.writing import put_file, read_limits
+from cluster.commands.keys.writing import put_file, read_limits, upload_rejection
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import ProgressCounter
-from cluster.commands.wording import WARNING_PREFIX
-from cluster.formats.records import Damaged, FormatError, Record, Warn
+from cluster.formats.records import Damaged, FormatError, Record, Report
 from raftkv.client import (
     BadRequest,
     Client,
@@ -47,14 +47,15 @@ from raftkv.client import (
 from raftkv.client.claims import is_claim
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
-from raftkv.errors import ValueLost
-from raftkv.model import UNREACHABLE_REVISION
+from raftkv.errors import Forbidden, ValueLost
+from raftkv.model import TTL_MS_MIN, UNREACHABLE_REVISION
 from raftkv.system.phrases import counted
 from raftkv.system.threads import in_thread
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source
 
+MESSAGES_MAX = 20  # how many rejected records are shown
 # No cluster accepts a longer value without tiered storage. If such a file is rejected, even a partial import
 # ends.
 INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
@@ -75,7 +76,7 @@ class FileImport:
     def __init__(
         self,
         name: str,
-        read: Callable[[Warn], Source],
+        read: Callable[[Report], Source],
         connect: Callable[[], Client],
         options: ImportOptions,
         undo: UndoReport,
@@ -88,7 +89,7 @@ class FileImport:
         # The cluster's limit is fetched when a record first needs it.
         self._content_type_bytes_max: int | None = None
         # A prefix such as "app/" or "user:" ends with a separator.
-        self._warns_of_prefix = options.prefix[-1:].isalnum()
+        self._prefix_joins_names = options.prefix[-1:].isalnum() and not options.force
         self._counts = Counts()
         self._progress = ProgressCounter("import")
 
@@ -108,12 +109,15 @@ class FileImport:
         print_totals(
             self._counts, time.monotonic() - started_at, self._undo_report, as_json=self._options.as_json
         )
-        print_dropped_leases(self._counts)
+        print_expiries(self._counts)
         return exit_code
 
     def dry_run(self) -> int:
         try:
             with self._reading() as source:
+                if not source.repeatable:
+                    records = list(chain.from_iterable(source))
+                    source = replace(source, batches=lambda: [records], repeatable=True)
                 plan = asyncio.run(self._compare(source))
         except ImportFailed as failure:
             click.echo(escaped(f"raftkv: the dry run failed: {failure}"), err=True)
@@ -122,7 +126,7 @@ class FileImport:
             plan.show(as_json=self._options.as_json)
             has_drift = self._options.reports_drift and plan.changes
             exit_code = EXIT_USAGE if self._counts.rejected else EXIT_PRECONDITION if has_drift else 0
-        print_dropped_leases(self._counts)
+        print_expiries(self._counts)
         return exit_code
 
     @contextmanager
@@ -130,13 +134,17 @@ class FileImport:
         """Yields the file's records, and shows the progress. Expected errors become ImportFailed."""
         try:
             with self._progress, report_retries():
-                checks = InputChecks(self._progress, self._options)
-                source = self._read(checks.warn)
+                checks = InputChecks(self._options)
+                source = self._read(checks.report)
                 if source.description:
                     self._progress.report(
                         escaped(f"raftkv: reading {self._file_name} as {source.description}")
                     )
-                if checks.pending:
+                if self._options.partial is False and not source.repeatable:
+                    raise FormatError(
+                        "--no-partial needs a file, because a pipe of NDJSON can't be read twice"
+                    )
+                if checks.suspects:
                     asyncio.run(self._check_values(source, checks))
                 yield source
         except FormatError as error:
@@ -156,10 +164,9 @@ class FileImport:
             # A token may write keys that it can't read, and an import may replace a lost value.
             if not isinstance(error, BadRequest) and error.problem.code != ValueLost.code:
                 raise error
-            checks.warn(f"could not compare {record.location} with the stored value: {describe(error)}")
             plan.add(record, None)
 
-        records = (record async for record in self._records(source) if record.key in checks.pending)
+        records = (record async for record in self._records(source) if record.key in checks.suspects)
         async with self._connect() as client:
             await self._read_keys(client, records, plan.add, on_error)
         checks.check(plan.changes)
@@ -168,6 +175,9 @@ class FileImport:
         plan, is_partial = DryRun(), self._options.is_partial(source)
 
         def on_stored(record: Record, stored: Mapping[str, Any] | None) -> None:
+            if not plan.meets_condition(record, stored):
+                self._reject(f"{record.location}: the key does not have the revision that if_revision names")
+                return
             if not is_partial:
                 check.add(record, stored)
             elif (error := check.rejection_of(record, stored)) is not None:
@@ -176,8 +186,12 @@ class FileImport:
             plan.add(record, stored)
 
         async with self._connect() as client:
+            invalid = await self._validate(client, source, is_dry_run=True)
             check = CapacityCheck(await Headroom.read(client))
-            await self._read_keys(client, self._without_claims(source), on_stored, self._reject_or_fail)
+            valid = (
+                each async for each in self._to_write(source) if (each.location, each.key) not in invalid
+            )
+            await self._read_keys(client, valid, on_stored, self._reject_or_fail)
             fits_atomically = check.fits_atomically()
             try:
                 check.keys_to_write_first()
@@ -187,7 +201,7 @@ class FileImport:
         return plan
 
     async def _is_one_transaction(self, client: Client, source: Source) -> bool:
-        puts = await self._as_transaction(source) if source.repeatable else None
+        puts = await self._as_transaction(source)
         return puts is not None and len(puts) <= (await read_limits(client))["transaction_operations_max"]
 
     async def _read_keys(
@@ -231,44 +245,55 @@ class FileImport:
         if headroom.shortage() is None:  # It fits even if all of its keys are new, so none has to be read.
             return set()
         check = CapacityCheck(await Headroom.read(client))
-        records = (each async for each in self._records(source) if not is_claim(each.key, each.lease))
+        records = (each async for each in self._records(source) if not _is_skipped(each))
         # A token may write keys that it can't read. The current size of those keys is unknown, so they are
         # left out of the prediction.
         await self._read_keys(client, records, check.add, on_error=lambda record, error: None)
         return check.keys_to_write_first()
 
-    async def _validate(self, client: Client, source: Source) -> None:
-        """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
+    async def _validate(
+        self, client: Client, source: Source, *, is_dry_run: bool = False
+    ) -> set[tuple[str, str]]:
+        """Sends each line with a condition that can't hold. Returns the location and key of those that are
+        rejected otherwise. Raises FormatError if there are any, unless the import is partial.
 
         That applies the cluster's own limits and permissions, which a check in the client would duplicate.
-        A record with a `file` is sent with an empty value, so only its upload shows whether it is too large.
+        A dry run ignores permissions, so that a read-only token can preview an import.
         """
-        if not source.repeatable:
-            raise FormatError("--no-partial needs a file, because a pipe of NDJSON can't be read twice")
-
-        async def puts() -> AsyncIterator[tuple[Record, _BatchLine]]:
-            async for record in self._records(source):
-                if record.operation.get("op", "put") == "put" and not is_claim(record.key, record.lease):
-                    put = {
-                        name: value for name, value in record.operation.items() if not name.startswith("if_")
-                    }
-                    yield record, put | {"if_revision": UNREACHABLE_REVISION}
-
+        invalid: set[tuple[str, str]] = set()
         out_of_space: list[tuple[Record, ClientError]] = []
 
-        def on_result(record: Record, result: LineResult) -> None:
-            if result.error is not None and is_out_of_space(result.error):
-                out_of_space[1:] = [(record, result.error)]
-            elif result.error is not None and not isinstance(result.error, PreconditionFailed):
-                self._reject_or_fail(record, result.error)
+        def reject(record: Record, error: ClientError) -> None:
+            invalid.add((record.location, record.key))
+            self._reject_or_fail(record, error)
 
-        await _send_batch(client, puts(), on_result)
+        def on_error(record: Record, error: ClientError | None) -> None:
+            if error is None or isinstance(error, PreconditionFailed | NotFound):
+                return
+            if is_out_of_space(error):
+                out_of_space[1:] = [(record, error)]
+            elif not (is_dry_run and error.problem.code == Forbidden.code):
+                reject(record, error)
+
+        lines = (
+            (each, _without_effect(each)) async for each in self._records(source) if not _is_skipped(each)
+        )
+        await _send_batch(client, lines, lambda record, result: on_error(record, result.error))
+        if is_dry_run:
+            async for record in self._records(source):
+                if record.file is None:  # Those with a file come first.
+                    break
+                if (record.location, record.key) not in invalid:
+                    on_error(record, await upload_rejection(client, record.key, record.file))
         # A record that was rejected for lack of space may fit once other records have freed some. That can be
         # predicted only if the cluster reports its free space. Otherwise the rejection stands.
         if out_of_space and (await Headroom.read(client)).remaining("", "stored_bytes") == math.inf:
-            self._reject_or_fail(*out_of_space[0])
-        if rejected := self._counts.rejected:
-            raise FormatError(f"the cluster rejects {rejected} of its keys; --partial would write the others")
+            reject(*out_of_space[0])
+        if invalid and not self._options.is_partial(source):
+            raise FormatError(
+                f"the cluster rejects {len(invalid)} of its keys; --partial would write the others"
+            )
+        return invalid
 
     async def _write_atomically(self, client: Client, source: Source) -> bool:
         """Writes the file as one transaction, which neither an outage nor a full quota can leave half done.
@@ -309,7 +334,7 @@ class FileImport:
 
     async def _write_as_batch(self, client: Client, source: Source, selects: Callable[[str], bool]) -> None:
         async def lines() -> AsyncIterator[tuple[Record, _BatchLine]]:
-            async for record in self._without_claims(source, selects):
+            async for record in self._to_write(source, selects):
                 check_interrupt()
                 if record.file is not None:
                     await self._upload(
@@ -340,7 +365,10 @@ class FileImport:
         try:
             with path.open("rb") as file:
                 content_type = record.operation["content_type"]
-                self._undo_report(await put_file(client, record.key, file, None, content_type=content_type))
+                left_ms = record.expires_in_ms
+                ttl_s = None if left_ms is None else max(left_ms, TTL_MS_MIN) / 1000
+                revision = await put_file(client, record.key, file, None, ttl_s, content_type=content_type)
+                self._undo_report(revision)
         except OSError as error:
             raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
         except BadRequest as error:
@@ -355,26 +383,32 @@ class FileImport:
         message = f"{record.location}: {describe(error)}"
         if not isinstance(error, BadRequest | PreconditionFailed):
             raise ImportFailed(message, exit_code_of(error))
+        self._reject(message)
+
+    def _reject(self, message: str) -> None:
         self._counts.rejected += 1
         if self._counts.rejected <= MESSAGES_MAX:
             self._progress.report(escaped(message))
 
-    async def _without_claims(
+    async def _to_write(
         self, source: Source, selects: Callable[[str], bool] = lambda key: True
     ) -> AsyncIterator[Record]:
-        """Skips the claims on locks and jobs. Counts those, and the other keys that lose their leases."""
+        """Skips the claims on locks and jobs, and keys that have expired. Counts those, and the keys of an
+        older export that lose their leases."""
         async for record in self._records(source):
             if not selects(record.key):
                 continue
             if is_claim(record.key, record.lease):
                 self._counts.claims += 1
-                continue
-            if record.lease is not None:
-                self._counts.leased += 1
-            yield record
+            elif record.expires_in_ms == 0:
+                self._counts.expired += 1
+            else:
+                loses_lease = record.lease and not record.store and "ttl" not in record.operation
+                self._counts.leased += bool(loses_lease and not self._options.no_ttl)
+                yield record
 
     async def _records(self, source: Source) -> AsyncIterator[Record]:
-        """Reads the source from its start, and prepends `--prefix` to each key."""
+        """Reads the source from its start, and applies `--prefix` and `--no-ttl`."""
         prefix = self._options.prefix
         groups = iter(source)
         # `asyncio.to_thread` would keep a failed import waiting for a silent pipe.
@@ -382,11 +416,14 @@ class FileImport:
             for record in group:
                 if record.type_is_inferred and ";" in record.operation.get("content_type", ""):
                     record = await self._with_type_that_fits(record)
-                if self._warns_of_prefix and record.key[:1] not in ("", "/"):
-                    self._warns_of_prefix = False
-                    self._progress.report(
-                        f"{WARNING_PREFIX}{record.key!r} becomes {prefix + record.key!r}. For a folder, end "
-                        "--prefix with a slash"
+                if self._prefix_joins_names and record.key[:1] not in ("", "/"):
+                    raise FormatError(
+                        f"{record.key!r} would become {prefix + record.key!r}. For a folder, end --prefix "
+                        "with a slash, or pass --force if this is intended"
+                    )
+                if record.expires_in_ms is not None:
+                    record = (
+                        record._replace(expires_in_ms=None) if self._options.no_ttl else record.with_ttl()
                     )
                 yield record.with_key(prefix + record.key) if prefix else record
 
@@ -395,6 +432,23 @@ class FileImport:
             async with self._connect() as client:
                 self._content_type_bytes_max = (await read_limits(client))["content_type_bytes_max"]
         return record.with_type_that_fits(self._content_type_bytes_max)
+
+
+def _is_skipped(record: Record) -> bool:
+    return is_claim(record.key, record.lease) or record.expires_in_ms == 0
+
+
+def _without_effect(record: Record) -> _BatchLine:
+    """Returns a line that the cluster checks like the record, but doesn't apply. A record with a `file` has
+    an empty value, so only its upload shows whether it is too large."""
+    line = dict(record.operation)
+    # The cluster would remember the failure under the record's idempotency key.
+    line.pop("idempotency_key", None)
+    line.pop("idempotency_ttl", None)
+    revision = line.get("if_revision", 0)
+    if line.get("op") != "get" and type(revision) is int and revision >= 0:  # Any other is rejected.
+        line["if_revision"] = UNREACHABLE_REVISION
+    return line
 
 
 def _has_written(response: Mapping[str, Any]) -> bool:
@@ -435,7 +489,8 @@ class Counts:
     rejected: int = 0
     in_flight: int = 0  # Lines of a batch that were sent. Each may or may not be written.
     in_transaction: int = 0  # Puts of a transaction without a known outcome. All or none are written.
-    leased: int = 0  # They had a lease, and are imported without it.
+    leased: int = 0  # They had a lease, but their export is too old to say how much time it had left.
+    expired: int = 0  # They were skipped, because they had no time left when they were exported.
     claims: int = 0  # They were skipped, because a lock without a lease would never be released.
 
 
@@ -454,12 +509,15 @@ def print_totals(counts: Counts, seconds: float, undo: UndoReport, *, as_json: b
         click.echo(f"{counts.written} written{suffix} in {seconds:.1f} s ({counts.written / seconds:.0f}/s)")
 
 
-def print_dropped_leases(counts: Counts) -> None:
+def print_expiries(counts: Counts) -> None:
     if counts.leased:
         click.echo(
             f"{counted(counts.leased, 'key')} had a lease when exported, and will no longer expire",
             err=True,
         )
+    if counts.expired:
+        keys = counted(counts.expired, "key")
+        click.echo(f"skipped {keys} that had already expired; --no-ttl imports such keys too", err=True)
     if counts.claims:
         claims = counted(counts.claims, "claim")
         click.echo(f"skipped {claims} on locks and queue jobs, which are free again", err=True)

@@ -2,7 +2,7 @@
 as the state to revert to.
 
 A key that the reader overlooks would be deleted. So the whole input is read before anything is written, and
-its changes are checked against the reader's warnings (`import_checks.py`). Input can also be valid but wrong,
+its changes are checked against the reader's doubts (`import_checks.py`). Input can also be valid but wrong,
 such as a saved error page. That shows only in what it would delete (`_check_deletions`).
 """
 
@@ -24,17 +24,23 @@ import click
 
 from cluster.backups.comparison import Difference, RevertPlan, differences, from_client_item
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_USAGE
-from cluster.commands.failures import exit_on_error
+from cluster.commands.failures import describe, exit_on_error
 from cluster.commands.keys.import_checks import ImportOptions, InputChecks
 from cluster.commands.keys.import_dry_run import Change, DryRun, content_of
 from cluster.commands.keys.reverting import BulkChange, current_items, print_skipped
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport
-from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits, write_plan
+from cluster.commands.keys.writing import (
+    Outcome,
+    check_capacity,
+    is_valid,
+    read_limits,
+    upload_rejection,
+    write_plan,
+)
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, ProgressCounter
-from cluster.commands.wording import warn
-from cluster.formats.records import Damaged, FormatError, Record, Warn
+from cluster.formats.records import Damaged, FormatError, Record, Report
 from raftkv.api.wire.headers import media_type
 from raftkv.client import ClientError, StreamCut
 from raftkv.client.encoding import key_bytes, key_text
@@ -52,7 +58,7 @@ _OBJECT_KEY = re.compile(rb"/log/0[0-9]{11}\Z|/checkpoints/[0-9]{12}/[0-9]+-of-[
 
 def import_and_prune(
     name: str,
-    read: Callable[[Warn], Source],
+    read: Callable[[Report], Source],
     request: BulkChange,
     options: ImportOptions,
     undo: UndoReport,
@@ -61,8 +67,8 @@ def import_and_prune(
     started_at = time.monotonic()
     try:
         with exit_on_error(), _without_garbage_collection():
-            checks = InputChecks(ProgressCounter("import"), options, prunes=True)
-            source = read(checks.warn)
+            checks = InputChecks(options, prunes=True)
+            source = read(checks.report)
             if source.description:
                 click.echo(escaped(f"raftkv: reading {name} as {source.description}"), err=True)
             job = _Prune(request, options, source, checks)
@@ -113,7 +119,7 @@ class _Prune:
                     "operations, conditions, TTLs or unknown fields"
                 )
             self._records[self._prefix + record.key] = record
-        if all(record.lease or _is_placeholder(key) for key, record in self._records.items()):
+        if all(record.is_temporary or _is_placeholder(key) for key, record in self._records.items()):
             raise FormatError(
                 "it has no keys to import, so --prune would delete the whole prefix. If that is intended, "
                 "use `raftkv kv del --prefix`"
@@ -157,6 +163,7 @@ class _Prune:
         preview.show(as_json=self._request.output == "json")
         self._check_deletions(plan, changes)
         asyncio.run(check_capacity(self._request.connect, plan, self))
+        asyncio.run(self._check_uploads(plan))
         if not asyncio.run(is_valid(self._request.connect, plan, self)):
             return EXIT_USAGE
         return EXIT_PRECONDITION if self._options.reports_drift and plan.writes else 0
@@ -181,7 +188,8 @@ class _Prune:
         plan = RevertPlan(prefers_atomic=True, validates=True)
         found = list(differences(current, (self._items[key] for key in sorted(self._items))))
         changes = [difference for difference in found if plan.consider(difference)]
-        self._check_names(changes)
+        if not self._options.force:
+            self._check_names(changes)
         self._checks.check(map(Change.of, changes))
         return plan, changes, len(self._records) - sum(each.new is not None for each in found)
 
@@ -210,6 +218,13 @@ class _Prune:
             self._items[key_bytes(key)] = _item_of(key, record.with_type_that_fits(type_bytes_max))
         return current
 
+    async def _check_uploads(self, plan: RevertPlan) -> None:
+        async with self._request.connect() as client:
+            for key in (key_text(write.key) for write in plan.writes if not write.is_deletion):
+                record = self._records[key]
+                if record.file and (error := await upload_rejection(client, key, record.file)):
+                    raise FormatError(f"{record.location}: {describe(error)}")
+
     def _is_outdated(self, plan: RevertPlan) -> bool:
         """Whether a key that matched the input was changed while the prompt was open, as by another sync.
         The writes guard only their own keys."""
@@ -225,27 +240,19 @@ class _Prune:
             raise FormatError(
                 f"it would delete {counted(count, 'key')}, but --max-deletes is {limit}. {advice}"
             )
-        for suspicion, is_allowed in self._suspicions(plan, changes) if count else ():
-            if self._options.strict and not is_allowed:
-                raise FormatError(
-                    f"{suspicion}. Check the input and --prefix, or omit --strict if this is intended"
-                )
-            warn(escaped(f"{suspicion}. Check the input and --prefix"))
-
-    def _suspicions(self, plan: RevertPlan, changes: list[Difference]) -> Iterator[tuple[str, bool]]:
-        """Yields each sign that deletions are a mistake, and whether an option allows it even with --strict.
-        A correct sync can show these signs too."""
+        if not count or self._options.force:
+            return
+        advice = "Check the input and --prefix, and pass --force if this is intended"
         not_kept = {*plan.leased_keys, *(each.key for each in changes if each.old is None)}
-        if all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records):
-            # A higher limit is no consent, because CI jobs pass a fixed one with every input.
-            count = plan.counts["deleted"]
-            is_allowed = self._options.deletes_max == count
-            hint = f", which needs --max-deletes {count}" if self._options.strict and not is_allowed else ""
-            yield f"this sync keeps none of the existing keys under {self._prefix!r}{hint}", is_allowed
-        owners = {_owner(old): key_text(old.key) for old, new in reversed(changes) if old and new is None}
-        for owner, key in owners.items():
-            if owner:
-                yield f"this sync deletes keys of {owner}, such as {key!r}", False
+        keeps_none = all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records)
+        # A higher limit is no consent, because CI jobs pass a fixed one with every input.
+        if keeps_none and limit != count:
+            raise FormatError(f"this sync keeps none of the existing keys under {self._prefix!r}. {advice}")
+        for old, new in changes:
+            if old and new is None and (owner := _owner(old)):
+                raise FormatError(
+                    f"this sync deletes keys of {owner}, such as {key_text(old.key)!r}. {advice}"
+                )
 
     def _check_names(self, changes: list[Difference]) -> None:
         """Rejects input that would delete a key and recreate it under a mistaken name, such as app/app/x for
@@ -260,8 +267,7 @@ class _Prune:
             else:
                 continue
             raise FormatError(
-                f"{key!a} would replace {old!a}, because {cause}, or import the file once without --prune "
-                "if this is intended"
+                f"{key!a} would replace {old!a}, because {cause}, or pass --force if this is intended"
             )
 
 
@@ -298,6 +304,6 @@ def _item_of(key: str, record: Record) -> Item:
         create_revision=0,
         mod_revision=0,
         version=0,
-        lease=int(bool(record.lease)),  # The plan skips any key with a lease, so its id doesn't matter.
+        lease=int(record.is_temporary),  # The plan skips any key with a lease, so its id doesn't matter.
         reference=reference,
     )

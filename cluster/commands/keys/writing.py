@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
+from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 
 import click
@@ -173,23 +174,45 @@ async def read_limits(client: Client) -> dict[str, int]:
     return {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}
 
 
-async def put_file(client: Client, key: str, file: BinaryIO, if_revision: int | None, **fields: Any) -> int:
+async def put_file(
+    client: Client,
+    key: str,
+    file: BinaryIO,
+    if_revision: int | None,
+    ttl_s: float | None = None,
+    **fields: Any,
+) -> int:
     """Uploads a value, and returns its revision. `fields` may have a `content_type` and a `lease`.
 
     Without tiered storage, a transaction accepts somewhat larger values than a put, as the etcd API does."""
     try:
         with upload_progress(file) as source:
-            return (await client.put(key, source, if_revision=if_revision, **fields)).revision
+            return (await client.put(key, source, if_revision=if_revision, ttl_s=ttl_s, **fields)).revision
     except BadRequest as error:
         if error.problem.code != "value_too_large" or file.seek(0, os.SEEK_END) > ETCD_VALUE_BYTES_MAX:
             raise
     file.seek(0)
     compare = [] if if_revision is None else [has_revision(key, if_revision)]
+    fields |= {} if ttl_s is None else {"ttl": ttl_s}
     result = await client.txn(compare, [{"put": {"key": key, "value": file.read(), **fields}}])
     if not result.succeeded:
         detail = f"{key!r} was written concurrently"
         raise error_of(Problem(NO_STATUS, "precondition_failed", detail, "not_applied", retryable=False), {})
     return result.revision
+
+
+async def upload_rejection(client: Client, key: str, path: Path) -> ClientError | None:
+    """Returns the error that an upload of the file would get, apart from permissions and space. A node checks
+    the size, and then the condition that always fails, before it stores anything."""
+    try:
+        with path.open("rb") as file:
+            await put_file(client, key, file, UNREACHABLE_REVISION)
+    except PreconditionFailed:
+        pass
+    except BadRequest as error:
+        if error.problem.code != Forbidden.code and not is_out_of_space(error):
+            return error
+    return None
 
 
 async def _fits_transaction(client: Client, plan: RevertPlan, values: Values) -> bool:

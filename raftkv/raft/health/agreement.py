@@ -89,8 +89,8 @@ class Agreement:
             self.divergence = Divergence(message.index, own.hex(), message.hash.hex(), peer)
             log.error(
                 "state_diverged node=%s index=%d hash=%s leader=%s leaders_hash=%s: the replicas have "
-                "diverged. Compare `raftkv kv export --endpoints URL` of all members, and stop the one that "
-                "is wrong. Then %s. Restart any other node that still reports this alarm",
+                "diverged. Compare `raftkv kv export --no-ttl --endpoints URL` of all members, and stop the "
+                "one that is wrong. Then %s. Restart any other node that still reports this alarm",
                 self._core.name,
                 message.index,
                 own.hex(),

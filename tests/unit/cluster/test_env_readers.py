@@ -1,4 +1,4 @@
-"""Other programs read a `.env` export as the stored values, unless the export has printed a warning."""
+"""Other programs read a `.env` export as the stored values, unless they need shell escapes."""
 
 import json
 import subprocess
@@ -32,8 +32,7 @@ def shell(path):
 
 def importer(path):
     return {
-        each.key: each.operation["value"].decode()
-        for each in env_file.read(path.read_bytes().decode(), print, None)
+        each.key: each.operation["value"].decode() for each in env_file.read(path.read_bytes().decode(), None)
     }
 
 

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import tempfile
+from base64 import b64decode
 from pathlib import Path
 
 import pytest
@@ -18,12 +19,14 @@ from cluster.formats import (
     directory,
     env_file,
     json_file,
+    ndjson,
     properties_file,
     source,
     streams,
     yaml_file,
 )
-from cluster.formats.records import Ambiguity, Damaged, Entry, FormatError
+from cluster.formats.records import Altered, Ambiguous, Entry, FormatError
+from raftkv.api.rest.keyspace.batch_lines import LINE_BODIES
 from raftkv.client.encoding import bytes_of, key_text
 from tests.unit.cluster.sample_data import BYTES, DATA, TEXT
 from tests.unit.system.saved_text import saved
@@ -56,10 +59,10 @@ SAMPLES = {
 }
 
 
-def read(data, name="-", format=None, warn=lambda _: None, **choices):
+def read(data, name="-", format=None, report=lambda _: None, **choices):
     if not isinstance(data, Path):
         data = io.BytesIO(data.encode() if isinstance(data, str) else data)
-    batches = source.read(data, name, format, warn, **choices)
+    batches = source.read(data, name, format, report, **choices)
     return {entry.key: bytes_of(entry.operation["value"]) for batch in batches for entry in batch}
 
 
@@ -154,27 +157,48 @@ def test_values_are_kept_as_written(name, text, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "warning"),
+    ("name", "text", "expected"),
     [
-        ("a.csv", "", "empty"),
-        ("a.csv", "key,value\na ,1", "'a ' begins or ends with whitespace"),
-        ("a.csv", "key,value,owner\na,1,ops", "not imported: owner"),
-        ("a.env", "A=${B}", "not expanded"),
-        ("a.properties", 'a="b"', "the quotes are part of the value of a"),
-        ("a.env", "A=$(date)", "not expanded"),
-        ("a.env", "A=Order #1\nB='x' # note\nC=y # note", 'line 1 and 1 more: " #" begins a comment'),
-        ("a.json", '[{"key": "a", "flags": 42, "value": ""}]', "flags are not imported"),
+        ("a.csv", "key,value,owner\na,1,ops", {"a": "1"}),
+        ("a.csv", "key,value\na,'#fff'\nb,'tis\nc,''", {"a": "'#fff'", "b": "'tis", "c": "''"}),
+        ("a.env", "A=$(date)\nB=Order #1\nC= # fill this in", {"A": "$(date)", "B": "Order", "C": ""}),
+        ("a.env", r'A="\\host\$x\\"', {"A": "\\host$x\\"}),
+        ("-", "a=1\n#---\nb=2", {"a": "1", "b": "2"}),
+        ("-", '[{"key": "a", "flags": "0", "value": "MQ=="}]', {"a": "1"}),
+        ("-", '[{"Key": "a", "ModifyIndex": 7, "Value": "MQ=="}]', {"a": "1"}),
+        ("-", '{"kvs": [' + ETCD_KV + "]}", {"db/host": "db.example.org"}),
+        ("-", '{"kvs": [{"key": "a"}]}', {"kvs": '[{"key":"a"}]'}),
     ],
 )
-def test_surprising_input_causes_a_warning(name, text, warning):
-    warnings = []
-    read(text, name, warn=warnings.append)
-    assert len(warnings) == 1
-    assert warning in warnings[0]
+def test_a_file_that_follows_its_dialect_raises_no_doubt(name, text, expected):
+    assert read(text, name, report=pytest.fail) == {key: value.encode() for key, value in expected.items()}
 
 
+@pytest.mark.parametrize("indent", [None, 2])
 @pytest.mark.parametrize(
-    ("values", "is_doubtful"),
+    ("name", "document"),
+    [
+        ("-", {"key": "abc", "host": "db"}),
+        ("-", {"key": "abc"}),
+        ("-", {"key": "abc", "flags": "-v"}),
+        ("-", {"_end": "2026", "host": "db"}),
+        ("a.json", {"key": "abc", "value": "1", "region": "eu"}),
+        ("a.json", {"key": "abc", "op": "equals"}),
+    ],
+)
+def test_a_document_may_have_the_field_names_of_a_record(name, document, indent):
+    expected = {key: value.encode() for key, value in document.items()}
+    assert read(json.dumps(document, indent=indent), name) == expected
+
+
+def test_a_record_may_have_every_field_of_a_batch_line():
+    assert set(ndjson.OPERATIONS) == LINE_BODIES.keys()
+    assert ndjson.PUT_FIELDS | {"op"} == set(LINE_BODIES["put"].__struct_fields__)
+
+
+@pytest.mark.parametrize("format", ["json", "ndjson", "yaml"])
+@pytest.mark.parametrize(
+    ("values", "is_ambiguous"),
     [
         (["ZGIuZXhhbXBsZS5vcmc=", ""], True),
         (["ODAw"], True),
@@ -183,15 +207,20 @@ def test_surprising_input_causes_a_warning(name, text, warning):
         (["c2VjcmV0", "plain text!"], False),
     ],
 )
-def test_a_consul_file_without_flags_is_not_taken_for_text_in_silence(values, is_doubtful):
-    stored = {f"key{number}": value for number, value in enumerate(values)}
-    text, warnings = json.dumps([{"key": key, "value": value} for key, value in stored.items()]), []
-    for requested in (None, "json"):
-        records = json_file.read(text, warnings.append, requested)
-        assert {record.key: record.operation["value"] for record in records} == stored
-    assert [isinstance(each, Ambiguity) and "--format consul" in each for each in warnings] == [
-        True
-    ] * is_doubtful
+def test_a_consul_file_without_flags_is_not_taken_for_text(values, is_ambiguous, format, monkeypatch):
+    monkeypatch.setattr(streams, "CHUNK_BYTES", 1)
+    stored = {f"key{number}": value.encode() for number, value in enumerate(values)}
+    items = [{"key": key, "value": value.decode()} for key, value in stored.items()]
+    texts = {"json": json.dumps(items), "ndjson": "\n".join(map(json.dumps, items)), "yaml": yaml.dump(items)}
+    assert read(texts[format], format=format) == stored
+    if is_ambiguous:
+        with pytest.raises(Ambiguous, match=f"--format consul .* --format {format} "):
+            read(texts[format])
+        assert read(texts[format], format="consul") == {
+            key: b64decode(value) for key, value in stored.items()
+        }
+    else:
+        assert read(texts[format]) == stored
 
 
 BILLION_LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(12))
@@ -255,27 +284,44 @@ def test_a_malformed_or_ambiguous_file_is_rejected_with_its_cause(name, data, me
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "expected", "advice"),
+    ("name", "text", "option", "expected"),
     [
-        ("a.yaml", "a: 1\n---\nb: 2", {"a": b"1", "b": b"2"}, "it has 2 documents; pass --document"),
-        ("a.properties", "a=1\n#---\nb=2", {"a": b"1", "b": b"2"}, "it has 2 documents; pass --document"),
-        ("app.conf", "shop.city=Bonn # note", {"shop.city": b"Bonn"}, "--format env or --format properties"),
-        ("a.cfg", '[db]\nhost = "one"', {"db/host": b"one"}, "--format toml"),
-        ("a.ini", "path=a;b", {"path": b"a;b"}, "--format env"),
-        ("a.env", "A=`id` > 5", {"A": b"`id` > 5"}, "begins with a backtick; pass --dialect node"),
-        ("a.env", r'A="\d+\t"', {"A": b"\\d+\t"}, "may be escapes or text"),
-        ("a.env", r'A="Q:\nWhy?"', {"A": b"Q:\nWhy?"}, "may be escapes or text"),
+        ("a.yaml", "a: 1\n---\nb: 2", "document all", {"a": b"1", "b": b"2"}),
+        ("-", "a: 1\n---\nb: 2", "document all", {"a": b"1", "b": b"2"}),
+        ("a.properties", "a=1\n#---\nb=2", "document all", {"a": b"1", "b": b"2"}),
+        ("-", "a.b=x\n#---\nc=y", "document all", {"a.b": b"x", "c": b"y"}),
+        ("app.conf", "shop.city=Bonn # note", "format env", {"shop.city": b"Bonn"}),
+        ("a.cfg", '[db]\nhost = "one"', "format toml", {"db/host": b"one"}),
+        ("a.ini", "path=a;b", "format env", {"path": b"a;b"}),
+        ("a.env", "A=`id`", "dialect node", {"A": b"id"}),
+        ("-", "A=`id`", "dialect dotenv", {"A": b"`id`"}),
+        ("a.env", r'A="\d+\t"', "dialect dotenv", {"A": b"\\d+\t"}),
+        ("a.env", r'A="Q:\nWhy?"', "dialect dotenv", {"A": b"Q:\nWhy?"}),
+        ("a.csv", "key,value,content_type\ntls,'true,", "dialect spreadsheet", {"tls": b"true"}),
+        ("-", "name,value\n'007,x", "dialect spreadsheet", {"007": b"x"}),
+        ("a.csv", "key,value\ntls,'true", "dialect plain", {"tls": b"'true"}),
+        ("a.csv", "key,value\na ,1", "dialect plain", {"a ": b"1"}),
+        ("a.csv", "key,value,content_type,encoding\n a,'1.0,,", "dialect spreadsheet", {" a": b"1.0"}),
+        ("-", '[{"key": "a", "flags": 42, "value": "MQ=="}]', "format consul", {"a": b"1"}),
+        ("-", '{"key": "a", "flags": 42, "value": "MQ=="}', "format consul", {"a": b"1"}),
+        ("-", '{"key": "YQ==", "value": "MQ==", "version": 1}', "format etcd", {"a": b"1"}),
+        ("-", '{"key": "a", "value": "1", "tll": "5"}', "format ndjson", {"a": b"1"}),
+        (
+            "-",
+            '{\n"key": "a", "value": "1", "ttl": 5}',
+            "format json",
+            {"key": b"a", "value": b"1", "ttl": b"5"},
+        ),
     ],
 )
-def test_a_doubtful_file_is_read_with_a_warning(name, text, expected, advice):
-    warnings = []
-    assert read(text, name, warn=warnings.append) == expected
-    (doubt,) = (warning for warning in warnings if isinstance(warning, Ambiguity))
-    assert advice in doubt
+def test_an_ambiguous_file_is_rejected_with_the_option_that_settles_it(name, text, option, expected):
+    with pytest.raises(Ambiguous, match=f"--{option}"):
+        read(text, name)
+    assert read(text, name, **dict([option.split()])) == expected
 
 
 def test_a_format_without_a_doubt_is_preferred():
-    assert read('a="\\b"\nb=[1, 2]', warn=pytest.fail) == {"a": b"\b", "b": b"[1,2]"}
+    assert read('a="\\b"\nb=[1, 2]', report=pytest.fail) == {"a": b"\b", "b": b"[1,2]"}
 
 
 @pytest.mark.parametrize(
@@ -327,8 +373,8 @@ def test_a_document_past_the_limit_is_rejected_before_it_is_decompressed(monkeyp
 EXPORT = (Path(__file__).parents[2] / "golden/exports/683bbb5.ndjson").read_text()
 
 
-def count(data, warn=pytest.fail):
-    return sum(1 for batch in source.read(io.BytesIO(data), "-", None, warn) for _ in batch)
+def count(data, report=pytest.fail):
+    return sum(1 for batch in source.read(io.BytesIO(data), "-", None, report) for _ in batch)
 
 
 def test_a_checksum_survives_resaving_reformatting_and_concatenation(saved):
@@ -339,19 +385,21 @@ def test_a_checksum_survives_resaving_reformatting_and_concatenation(saved):
 
 
 def test_a_changed_export_fails_its_checksum():
-    with pytest.raises(Damaged, match="checksum differs"):
-        count(EXPORT.replace("abcd", "abce").encode())
+    doubts = []
+    count(EXPORT.replace("abcd", "abce").encode(), doubts.append)
+    assert [(type(doubt), "checksum differs" in doubt.problem) for doubt in doubts] == [(Altered, True)]
 
 
 def test_an_export_truncated_at_any_byte_is_detected():
-    data = EXPORT.encode().rstrip()
+    data = b"".join(ndjson.sealed(EXPORT.encode().splitlines(keepends=True))).rstrip()
+    assert count(data) == 4
     for length in range(1, len(data)):
-        messages = []
+        problems = []
         try:
-            count(data[:length], messages.append)
+            count(data[:length], problems.append)
         except FormatError as error:
-            messages.append(str(error))
-        assert messages, data[:length]
+            problems.append(error)
+        assert problems, data[:length]
 
 
 # --- round trips ---
@@ -510,7 +558,8 @@ def test_a_directory_import_follows_links_inside_it_and_skips_metadata(tmp_path)
     (tmp_path / "..data").symlink_to("..2026_01_02")
     (tmp_path / "db").symlink_to("..data/db")
     os.mkfifo(tmp_path / "pipe")
-    assert read(tmp_path) == HOST
+    (tmp_path / "..notes").write_bytes(b"x")
+    assert read(tmp_path) == HOST | {"..notes": b"x"}
 
 
 @pytest.mark.parametrize(

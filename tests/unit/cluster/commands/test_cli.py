@@ -566,7 +566,7 @@ def test_txn_takes_a_document_and_exits_4_if_nothing_ran() -> None:
 
 def test_import_reports_the_malformed_line() -> None:
     with node(written()) as fake:
-        result = run_against(fake, "kv", "import", "-", stdin=b'\n{"key": 3}\n')
+        result = run_against(fake, "kv", "import", "-", stdin=b'\n{"key": 3, "value": ""}\n')
     assert result.exit_code == 2
     assert "failed after 0 lines were written: line 2" in result.stderr
 
@@ -604,15 +604,15 @@ def exported() -> tuple[bytes, bytes]:
     return lines, json.dumps(end, separators=(",", ":")).encode() + b"\n"
 
 
-def test_export_writes_the_items_and_an_optional_trailer(tmp_path: Path) -> None:
+def test_export_writes_the_items_and_a_trailer(tmp_path: Path) -> None:
     lines, end = exported()
     with node(Reply(200, lines + end)) as fake:
-        assert run_against(fake, "kv", "export").stdout_bytes == lines
-        first, last = run_against(fake, "kv", "export", "--with-end").stdout_bytes.splitlines(keepends=True)
+        assert run_against(fake, "kv", "export", "--no-end").stdout_bytes == lines
+        first, last = run_against(fake, "kv", "export").stdout_bytes.splitlines(keepends=True)
         assert json.loads(first) == json.loads(lines) | {"op": "put"}
         assert json.loads(last) == json.loads(end) | {"sha256": hashlib.sha256(first).hexdigest()}
         assert run_against(fake, "kv", "export", "--file", str(tmp_path / "out")).exit_code == 0
-    assert (tmp_path / "out").read_bytes() == lines
+    assert (tmp_path / "out").read_bytes() == first + last
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
 
 
@@ -620,7 +620,7 @@ def test_an_export_to_a_dash_goes_to_stdout(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.chdir(tmp_path)
     lines, end = exported()
     with node(Reply(200, lines + end)) as fake:
-        assert run_against(fake, "kv", "export", "--file", "-").stdout_bytes == lines
+        assert run_against(fake, "kv", "export", "--file", "-", "--no-end").stdout_bytes == lines
     assert list(tmp_path.iterdir()) == []
 
 

@@ -38,11 +38,19 @@ def test_an_export_contains_the_historical_keys(source: Source, url: str, tmp_pa
         "backup", "export", "--prefix", "key/", "--to-index", "9", "--from", url, "--file", str(file)
     )
     assert result.exit_code == 0, result.stderr
-    items = [json.loads(line) for line in file.read_bytes().splitlines()]
+    *items, end = map(json.loads, file.read_bytes().splitlines())
+    assert (end["count"], end["revision"]) == (len(items), source.machine(9).revision)
     expected = source.machine(9).scan(b"key/", b"key0", 1000)
     assert [(item["key"], item["mod_revision"]) for item in items] == [
         (item.key.decode(), item.mod_revision) for item in expected
     ]
+
+
+def test_the_name_of_an_export_chooses_its_format(url: str, tmp_path: Path) -> None:
+    words = ("backup", "export", "last", "--to-index", "9", "--from", url, "--file")
+    assert run(*words, str(tmp_path / "a.json")).exit_code == 2
+    assert run(*words, str(tmp_path / ".envrc")).exit_code == 0
+    assert (tmp_path / ".envrc").read_text().splitlines()[-1] == "last='9'"
 
 
 def test_a_diff_is_printed_as_a_table_or_as_json_lines(url: str) -> None:

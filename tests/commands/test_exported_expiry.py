@@ -1,0 +1,91 @@
+"""A key that is exported and imported keeps its expiry, unless the user asks for a permanent one."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.commands import run_text
+from tests.commands.imports import SETTINGS, assert_rejected, client, export, load, shared_node, values
+
+__all__ = ["client", "shared_node"]
+
+TTL_S = 1000
+
+
+def expires(client, key: str) -> bool:
+    lease = client.get_item(key).lease
+    assert lease is None or TTL_S / 2 < client.lease(lease)["expires_in_ms"] / 1000 <= TTL_S + 1
+    return lease is not None
+
+
+def export_with(*options: str):
+    return run_text("kv", "export", "--prefix=app/", "--strip-prefix", "--file=in", *options)
+
+
+@pytest.mark.parametrize("mode", ["--partial", "--no-partial"])
+@pytest.mark.parametrize("format", ["ndjson", "dir"])
+def test_an_import_applies_the_remaining_time(client, format, mode) -> None:
+    client.put("app/session", "x", ttl_s=TTL_S)
+    client.put("app/service", "x", lease=client.grant_lease(TTL_S))
+    export(format)
+    done = load("--prefix=copy/", mode)
+    assert (done.returncode, "expire" in done.stderr) == (0, False)
+    assert [expires(client, f"copy/{key}") for key in ("session", "service", "mode")] == [True, True, False]
+    assert (load("--prefix=kept/", "--no-ttl").returncode, expires(client, "kept/session")) == (0, False)
+    assert (load("--prefix=synced/", "--prune").returncode, client.get("synced/mode").value) == (0, b"fast")
+    assert len(list(client.list("synced/"))) == len(SETTINGS)
+
+
+def test_a_large_value_keeps_its_expiry(client) -> None:
+    client.put("app/large", bytes(2 << 20), ttl_s=TTL_S)
+    export("dir")
+    assert (load("--dry-run").returncode, load("--prefix=copy/").returncode) == (0, 0)
+    assert expires(client, "copy/large")
+
+
+@pytest.mark.parametrize("format", ["json", "yaml", "env", "properties", "csv", "ndjson", "dir"])
+def test_an_export_drops_an_expiry_only_on_request(client, format) -> None:
+    client.put("app/session", "x", ttl_s=TTL_S)
+    if format not in ("ndjson", "dir"):
+        done = export_with("--format", format)
+        assert (done.returncode, "--no-ttl" in done.stderr, Path("in").exists()) == (2, True, False)
+    assert export_with("--format", format, "--no-ttl").returncode == 0
+    assert (load().returncode, expires(client, "app/session")) == (0, False)
+
+
+def test_a_past_revision_is_exported_with_the_time_that_its_keys_have_left(client) -> None:
+    for key in ("same", "renewed", "gone"):
+        revision = client.put(f"app/{key}", "old", ttl_s=TTL_S).revision
+    client.put("app/renewed", "new", ttl_s=TTL_S)
+    client.put("copy/gone", "other")
+    client.delete("app/gone")
+    assert export_with(f"--revision={revision}").returncode == 0
+    done = load("--prefix=copy/")
+    assert (done.returncode, "skipped 1 key that had already expired" in done.stderr) == (0, True)
+    assert [expires(client, f"copy/{key}") for key in ("same", "renewed", "gone")] == [True, True, False]
+    assert (load("--no-ttl").returncode, values(client)["gone"]) == (0, "old")
+
+
+def test_an_older_export_is_imported_whole(client) -> None:
+    client.put("app/session", "x", ttl_s=TTL_S)
+    export_with("--no-end")
+    Path("in").write_text(re.sub(',"expires_in_ms":[0-9]+', "", Path("in").read_text()))
+    assert (load().returncode, expires(client, "app/session")) == (0, False)
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"header": {}, "kvs": [{"key": "YQ==", "value": "MQ==", "mod_revision": 2, "lease": 7}]},
+        [{"Key": "a", "Flags": 0, "Value": "MQ==", "Session": "adf4238a"}],
+    ],
+    ids=["etcd", "Consul"],
+)
+def test_a_temporary_key_of_another_store_becomes_permanent_only_on_request(client, document) -> None:
+    Path("in").write_text(json.dumps(document))
+    assert_rejected(client, "--no-ttl")
+    assert (load("--no-ttl").returncode, values(client)["a"]) == (0, "1")
