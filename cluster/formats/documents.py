@@ -160,10 +160,10 @@ def _detect_format(text: str, first_line: str, choices: Choices) -> _Interpretat
             errors[format] = error
     # Any text is valid as Java properties, so that alone is no evidence.
     is_recognized = any(parsed.format != "properties" for parsed in fitting)
-    for format, error in errors.items():
+    for format, cause in errors.items():
         # To a reader of .env, the line between two of Spring Boot's profiles is only a comment.
-        if isinstance(error, Ambiguous) and (format == "properties" or not is_recognized):
-            raise error
+        if isinstance(cause, Ambiguous) and (format == "properties" or not is_recognized):
+            raise cause
     if not is_recognized:
         raise _unrecognized(errors, may_be_java=bool(fitting))
     if not all(map(fitting[0].agrees_with, fitting)):

@@ -66,7 +66,7 @@ class DryRun:
         revision that can't be predicted."""
         wanted = record.operation.get("if_revision")
         if wanted is not None and record.key in self._planned:
-            return (wanted == 0) == (self._planned[record.key] is None)
+            return bool(wanted == 0) == (self._planned[record.key] is None)
         return wanted in (None, stored["mod_revision"] if stored else 0)
 
     def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
