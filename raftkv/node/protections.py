@@ -59,7 +59,8 @@ class ProtectionSettings:
             url = membership.copies[0].url
             found.append(
                 f"the cluster's backups are mirrored to {url}, but this node has no --mirror. To keep the "
-                f"mirror, set --mirror {url}, with the same options as before. To end it, set --mirror none"
+                f"mirror, set --mirror {url}, with the same options as before. To end it, as when it has "
+                "become the backup store, set --mirror none"
             )
         if membership.protections.encrypts_backups and self.omits_key:
             found.append(KEY_ADVICE)

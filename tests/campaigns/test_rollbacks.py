@@ -81,7 +81,8 @@ class Site:
 
     def start(self, *, with_stores=True):
         store, mirror = self.stores
-        flags = ("--snapshots", store, "--mirror", mirror, *TIERED, *self._options) if with_stores else ()
+        flags = ("--snapshots", store, "--mirror", mirror, *TIERED, *self._options)
+        flags = flags if with_stores else ("--snapshots=none",)
         self.cluster.flags = dict.fromkeys(self.cluster.names, (*flags, *SHORT_JOURNAL, *STEADY))
         self.cluster.start_all()
         self.cluster.wait_ready(timeout_s=HANG_S)

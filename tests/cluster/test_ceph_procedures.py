@@ -155,7 +155,7 @@ def test_a_cluster_moves_between_two_cephs_and_survives_the_loss_of_one(tmp_path
                 site.put(f"just before the loss/{number}")
             doomed.run("kill-osd")
             doomed.run("kill-mon")
-            site.restart(("--snapshots", lasting))
+            site.restart(site.flags_for(lasting, "none"))
             wait_until(lambda: has_moved(lasting))
         site.put("after the loss")
         site.is_well()

@@ -153,7 +153,7 @@ def test_what_would_fail_only_in_the_service_is_not_reported_as_a_success(tmp_pa
 
 
 @pytest.mark.soak
-def test_a_single_member_is_installed_while_its_remote_store_is_down(tmp_path: Path) -> None:
+def test_a_remote_store_that_is_down_holds_up_only_a_new_member(tmp_path: Path) -> None:
     with workstation(tmp_path, ["kv1"]) as admin:
         admin.run("raftkv init --dir prod --snapshots s3://backup/prod kv1.example.com")
         admin.append(
@@ -162,8 +162,17 @@ def test_a_single_member_is_installed_while_its_remote_store_is_down(tmp_path: P
             "Environment=AWS_ENDPOINT_URL=http://127.0.0.1:1 AWS_EC2_METADATA_DISABLED=true",
             "Environment=AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test",
         )
-        assert "warning: kv1 can't use its store" in admin.run("prod/kv1/install.sh")
+        installed = admin.run("prod/kv1/install.sh")
+        assert "warning: kv1 can't use its store" in installed
+        assert "only if its backup store is readable and empty" in installed
+        admin.wait_on("kv1", "systemctl status raftkv | grep 'access to s3://backup/prod'")
+        admin.run("sed -i s,s3://backup/prod,none, prod/kv1/raftkv.toml")
+        admin.install(["kv1"])
         admin.run("raftkv put hello world --timeout 1m")
+
+        admin.run("""sed -i 's,^snapshots = .*,snapshots = "s3://backup/prod",' prod/kv1/raftkv.toml""")
+        assert "warning: kv1 can't use its store" in admin.run("prod/kv1/install.sh")
+        admin.run("raftkv put hello again --timeout 1m")
 
 
 @pytest.mark.soak

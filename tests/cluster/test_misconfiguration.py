@@ -266,7 +266,7 @@ MISTAKES = [
         **EARLY,
     ),
     # Stores
-    Mistake("a store that can't be created", store_below_a_file, "Not a directory"),
+    Mistake("a store that can't be created", store_below_a_file, "Not a directory", **UNREADY),
     Mistake(
         "a store on one member only",
         lambda s: s.n2(snapshots=f"file://{s.directory}"),

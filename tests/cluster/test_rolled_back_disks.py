@@ -46,7 +46,7 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         (tmp_path / "copy").rename(cluster.node_dir("n1"))
         before = files_in(store)
 
-        restart()
+        restart("--snapshots=none")
         for _ in range(80):
             client.put("filler", os.urandom(5_000))
         client.create_snapshot()

@@ -117,7 +117,7 @@ def whole_value(item: Item, objects: Objects) -> bytes:
 @soak
 def test_a_mirror_is_added_and_repairs_the_store(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, *SMALL_QUOTA, "--scrub-interval", "1s", stores=stores) as site:
-        site.restart(("--snapshots", site.url("store")))
+        site.restart(site.flags_for(site.url("store"), "none"))
         site.put_cold_values()
         with under_writes(site):
             site.serve(

@@ -59,7 +59,9 @@ def test_a_leader_with_yesterdays_settings_steps_aside(
     tmp_path: Path, outdated: dict[str, str | None], defect: str
 ) -> None:
     def flags(stores: dict[str, str | None]) -> tuple[str, ...]:
-        return tuple(f"{flag}={(tmp_path / name).as_uri()}" for flag, name in stores.items() if name)
+        return tuple(
+            f"{flag}={(tmp_path / name).as_uri() if name else 'none'}" for flag, name in stores.items()
+        )
 
     current: dict[str, str | None] = {"--snapshots": "store", "--mirror": "mirror"}
     with operating(tmp_path, *flags(current), nodes=3) as operator:

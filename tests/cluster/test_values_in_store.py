@@ -114,11 +114,11 @@ def test_a_cluster_rejects_an_empty_store_continues_on_its_mirror_and_leaves_it(
         newest = client.create_snapshot()["id"]
         wait_until(lambda: mirrored(mirror, newest), "no mirror")
     shutil.rmtree(store)
-    with running(nodes, (tmp_path / "typo").as_uri(), base_port=port) as (_, client):
+    with running(nodes, (tmp_path / "typo").as_uri(), "--mirror=none", base_port=port) as (_, client):
         alarm = wait_until(lambda: alarms(client).get("archive_failing"), "no alarm")
         assert "does not have this cluster's values" in alarm
     assert not (tmp_path / "typo").exists()
-    with running(nodes, mirror.as_uri(), base_port=port) as (cluster, client):
+    with running(nodes, mirror.as_uri(), "--mirror=none", base_port=port) as (cluster, client):
         client.put("large", io.BytesIO(LARGE))
         check_values(client)
         assert client.create_snapshot()["id"] != newest

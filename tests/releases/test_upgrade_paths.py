@@ -271,7 +271,7 @@ def test_disks_from_before_the_upgrade_are_noticed_after_a_run_without_backups(t
         run(old, flags, writes=20)
         shutil.rmtree(cluster.node_dir("n1"))
         (tmp_path / "copy").rename(cluster.node_dir("n1"))
-        run(TODAY, short_journal, writes=80)
+        run(TODAY, ["--snapshots=none", *short_journal], writes=80)
 
         cluster.own_args = {"n1": flags}
         cluster.start_all()

@@ -8,10 +8,14 @@ import pytest
 
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.tiered.objects import Objects
 from raftkv.embedded import Node
+from raftkv.model import Member
 from raftkv.node import empty_store
 from raftkv.node.empty_store import find_obstacle
+from raftkv.node.settings import AutoRestoreSettings
+from raftkv.storage.encryption import DiskKeys
 from tests.support.waiting import until, wait_until
 from tests.unit.backup_samples import CLUSTER, Source
 from tests.unit.node.starting import UNREACHABLE, started
@@ -97,6 +101,38 @@ async def test_each_way_on_ends_the_wait(tmp_path, way):
         settings["snapshots"] += "-2"
     async with node(**settings) as second:
         assert (await second.client.status())["keys"] == (0 if way == "empty store" else 1)
+
+
+@pytest.mark.parametrize(
+    ("protection", "advice", "end"),
+    [
+        ("mirror", "--mirror none", "none"),
+        ("encrypt_data_dir", "--no-encrypt-data-dir", False),
+    ],
+)
+async def test_an_automatic_restore_ends_a_protection_only_by_name(tmp_path, protection, advice, end):
+    settings = {"data_dir": tmp_path / "node", "snapshots": (tmp_path / "store").as_uri()}
+    settings |= {"backup_key": "ab" * 32}
+    on = {"mirror": (tmp_path / "mirror").as_uri(), "encrypt_data_dir": True}[protection]
+
+    def is_on_record():
+        backup = Timeline(store_at(tmp_path / "store", [b"\xab" * 32]), status["cluster_id"])
+        last = backup.last_membership()
+        return last is not None and (last.copies or last.protections.encrypts_disks)
+
+    with Node(**settings, **{protection: on}) as first:
+        first.client.put("planet", "earth")
+        status = first.client.status()
+        wait_until(is_on_record)
+    shutil.rmtree(tmp_path / "node")
+    (member,) = status["peers"]
+    members = (Member("n1", member["peer"], member["client_url"]),)
+    restore = AutoRestoreSettings(settings["snapshots"], "", {}, module="raftkv.restore.auto_restore")
+    own = {"auto_restore": restore, "disk_keys": DiskKeys((b"\xab" * 32,))}
+    async with started(tmp_path / "node", members, settings=own) as node:
+        await until(lambda: advice in node.status().ready_reason)
+    async with Node(**settings, **{protection: end}, auto_restore=True, raft=member["peer"]) as second:
+        assert (await second.client.get("planet")).value == b"earth"
 
 
 def test_a_cluster_with_data_starts_beside_any_backup(used, tmp_path):

@@ -138,6 +138,15 @@ def test_without_a_backup_the_option_need_not_be_on_every_member(finds):
     assert not Restoring(1, *finds).form().predecessors
 
 
+def test_a_member_withdraws_its_consent_when_its_store_fails():
+    forming = Forming(Identity("n2", "2" * 32, ""), members(2), founding=None, generate=str, has_store=True)
+    coordinator = replace(hello("n1", "a"), auto_restore=False)
+    forming.peer_connected(coordinator)
+    sent = forming.receive(coordinator, Probe("round"))
+    sent += forming.inspected(NO_BACKUP) + forming.inspected(UNDECIDED)
+    assert [action.control.finding for action in sent] == [UNDECIDED, NO_BACKUP, UNDECIDED]
+
+
 def test_a_late_member_needs_no_restore_once_a_majority_has_committed():
     simulation = Restoring(1, STORE, STORE, STORE)
     founding = simulation.form()
