@@ -1,8 +1,8 @@
 # Default values for the raftkv chart. values.schema.json rejects any value that is not listed here.
 # scripts/generate/chart.py generates the table in README.md from this file.
 #
-# Authentication, TLS, encryption and the backup store default to null, which leaves them disabled. Once a release uses
-# one of them, an upgrade that omits its value is rejected. To disable it, set the value to false or "".
+# TLS, encryption and the backup store default to null, which leaves them disabled. Once a release uses one of them, an
+# upgrade that omits its value is rejected. To disable it, set the value to false or "".
 
 # Number of members. Three members tolerate one failure, and five tolerate two. An even number does not improve fault
 # tolerance. Scale with `helm upgrade`, never with `kubectl scale`, which does not update the cluster membership.
@@ -124,7 +124,8 @@ clusterSecret:
   key: secret
 
 auth:
-  # Enable token authentication. If disabled, anyone who can reach the API port has full read and write access.
+  # Require tokens, which a new release does by default. If false, anyone who can reach the API port has full access.
+  # Set it explicitly to upgrade an open release, and if you render the chart without cluster access (Argo CD).
   enabled: null
   # Existing Secret that contains the initial administrator token, generated with `raftkv token generate`. The pods
   # and the membership Job also use this token. If empty, the chart generates a token and preserves it.
@@ -137,7 +138,8 @@ auth:
   inPods: true
 
 tls:
-  # Enable TLS on the API port. Health checks and /metrics remain available on a separate plaintext port.
+  # Enable TLS on the API port. Health checks and /metrics remain available on a separate plaintext port. A NodePort or
+  # LoadBalancer Service requires an explicit true or false.
   enabled: null
   # Existing Secret that contains tls.crt, tls.key and ca.crt. The certificate must be valid for the Service and pod
   # names. If empty, the chart generates a CA and a certificate that are valid for ten years.
@@ -163,8 +165,9 @@ peerTls:
 
 snapshots:
   # Backup store URL: rados://POOL/NAMESPACE, s3://BUCKET/PREFIX, or file:///PATH on a volume shared by all pods (see
-  # extraVolumes). If empty, backups are disabled. With config.values_in_store, the backup store also contains
-  # offloaded values. See examples/values-in-ceph.yaml. config.auto_restore restores from this store.
+  # extraVolumes). A new cluster needs an empty store. To end backups, set it to "". With config.values_in_store, the
+  # backup store also contains offloaded values.
+  # See examples/values-in-ceph.yaml. config.auto_restore restores from this store.
   url: null
   ceph:
     # Existing Secret that contains ceph.conf and keyring, for a rados:// backup store.

@@ -51,7 +51,7 @@ def walk(kubernetes: Machines, chosen: Collection[str]) -> None:
     shared = [scenario for name, scenario in SHARED_RELEASE_SCENARIOS.items() if not chosen or name in chosen]
     if shared:
         kv = Release(kubernetes, "kv")
-        log("install with default values, and helm test")
+        log("install, and helm test")
         kv.helm("install")
         kv.expect(3)
         with under_load(kv):
@@ -195,7 +195,11 @@ def applied(kubernetes: Machines) -> None:
     )
 
     def rendered(replicas: int, *flags: str) -> str:
-        values = {"replicas": replicas, "clusterSecret": {"existingSecret": "applied"}}
+        values = {
+            "replicas": replicas,
+            "clusterSecret": {"existingSecret": "applied"},
+            "auth": {"enabled": False},
+        }
         return kubernetes.helm("template", release.name, CHART, *flags, values=values)
 
     log("kubectl apply of the whole chart, with 1 and then 3 members")
@@ -355,10 +359,11 @@ class Release:
         self.name = name
 
     def helm(self, action: str, values: dict[str, Any] | None = None) -> None:
-        """Installs or upgrades the release. `action` only labels the timing."""
+        """Installs or upgrades the release. `action` only labels the timing. It is open unless `values` say
+        otherwise, because the clients of the scenarios have no token."""
         with timed(f"helm {action}"):
             arguments = ("upgrade", "--install", self.name, CHART, "--wait", "--timeout=5m")
-            self.kubernetes.helm(*arguments, values=values or {})
+            self.kubernetes.helm(*arguments, values={"auth": {"enabled": False}, **(values or {})})
 
     def revision(self) -> str:
         return str(json.loads(self.kubernetes.helm("status", self.name, "-o", "json"))["version"])

@@ -13,7 +13,7 @@
     runbook      tests/campaigns/test_runbook*.py: disaster recovery on systemd hosts and on pods
     rollbacks    tests/campaigns/test_rollbacks.py: disks are rolled back, on a replicated Ceph and on S3
     auto-restore tests/campaigns/test_auto_restore.py: Compose and pods lose every volume, twice in a row
-    helm         tests/campaigns/test_helm_pods.py: pods lose their namespace, and roll back an upgrade
+    helm         tests/campaigns/test_helm_*.py: pods lose their namespace or their values, and are upgraded
     operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
@@ -353,7 +353,9 @@ def campaigns() -> list[Campaign]:
         Campaign(
             "helm",
             0.005,
-            pytest("-m", "soak", "tests/campaigns/test_helm_pods.py"),
+            pytest(
+                "-m", "soak", "tests/campaigns/test_helm_pods.py", "tests/campaigns/test_helm_defaults.py"
+            ),
             overrun_s=3600,
             is_random=False,
         ),

@@ -17,7 +17,7 @@ pytestmark = [
 ]
 
 
-def test_a_subchart_is_restored_after_its_pods_have_started_an_empty_cluster(on_pods):
+def test_a_subchart_is_restored_while_its_empty_pods_wait(on_pods):
     on_pods(PodOperator.lose_all_volumes, "parent")
 
 
@@ -68,8 +68,7 @@ def test_the_advice_works_while_a_client_writes_and_the_namespace_has_room_for_o
         operator.start_heartbeats()
         operator.roll_back_volumes()
         operator.restore_as_advised()
-        operator.delete_all_volumes()
-        operator.restore_as_advised()
+        operator.lose_all_volumes()
 
     on_pods(scenario, "helm")
 

@@ -19,11 +19,18 @@ RESTORES = {"config": {"auto_restore": True}}
 GENERATED, OWN = {"enabled": True}, {"enabled": True, "existingSecret": "own"}
 
 
-@pytest.mark.parametrize(("is_on", "path"), [(True, "/livez"), (False, "/startupz")])
-def test_the_startup_probe_does_not_wait_for_a_restore(is_on: bool, path: str) -> None:
-    values = STORE | {"config": {"auto_restore": is_on}}
+@pytest.mark.parametrize(
+    ("values", "path"),
+    [
+        (STORE | RESTORES, "/livez"),
+        (STORE, "/livez"),
+        ({"extraEnv": [{"name": "RAFTKV_SNAPSHOTS", "value": "s3://backups/prod"}]}, "/livez"),
+        ({}, "/startupz"),
+    ],
+)
+def test_the_startup_probe_lets_empty_pods_wait_beside_a_backup(values, path: str) -> None:
     node = container(one(objects(values), "StatefulSet")["spec"]["template"])
-    assert ("--auto-restore" in node["args"]) == is_on
+    assert ("--auto-restore" in node["args"]) == ("config" in values)
     assert node["startupProbe"]["httpGet"]["path"] == path
     assert node["readinessProbe"]["httpGet"]["path"] == "/readyz"
 
@@ -35,7 +42,8 @@ def test_the_startup_probe_does_not_wait_for_a_restore(is_on: bool, path: str) -
         (RESTORES | {"auth": GENERATED, "tls": OWN}, ["auth"]),
         (RESTORES | {"auth": OWN, "tls": GENERATED}, ["tls"]),
         (RESTORES | {"auth": OWN, "tls": OWN}, []),
-        (RESTORES, []),
+        (RESTORES, ["auth"]),
+        (RESTORES | {"auth": {"enabled": False}}, []),
         ({"auth": GENERATED}, []),
         ({"auth": GENERATED, "extraEnv": [{"name": "RAFTKV_AUTO_RESTORE", "value": "true"}]}, ["auth"]),
         ({"auth": GENERATED, "extraEnv": [{"name": "RAFTKV_AUTO_RESTORE", "value": "false"}]}, []),

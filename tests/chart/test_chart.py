@@ -84,6 +84,8 @@ EVERY_OPTION = {
         "annotations": {"example.org/backup": "no"},
     },
     "clusterSecret": {"existingSecret": "cluster", "key": "password"},
+    "auth": {"enabled": False},
+    "tls": {"enabled": False},
     "networkPolicy": {
         "clients": [{"namespaceSelector": {"matchLabels": {"team": "a"}}}],
         "monitoring": [{"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}],
@@ -506,7 +508,7 @@ def test_names_leave_room_for_kubernetes_suffixes(release: str) -> None:
     for manifest in objects(MONITORING, name=release):
         name = manifest["metadata"]["name"]
         assert re.fullmatch(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", name)
-        assert len(name) <= (52 if manifest["kind"] == "StatefulSet" else 63)
+        assert len(name) <= {"StatefulSet": 52, "Secret": 253}.get(manifest["kind"], 63)
 
 
 def test_names_that_look_like_other_yaml_types_stay_strings() -> None:
@@ -741,7 +743,9 @@ def test_member_egress_can_be_restricted() -> None:
 
 def test_job_mounts_a_private_key_only_for_client_authentication() -> None:
     def keys(**tls: bool) -> set[str]:
-        spec = one(objects({"tls": {"enabled": True, **tls}}), "Job")["spec"]["template"]["spec"]
+        spec = one(objects({"auth": {"enabled": False}, "tls": {"enabled": True, **tls}}), "Job")["spec"][
+            "template"
+        ]["spec"]
         (source,) = spec["volumes"][0]["projected"]["sources"]
         return {item["key"] for item in source["secret"]["items"]}
 
@@ -949,7 +953,7 @@ def test_every_pod_is_scraped_once() -> None:
 
 def test_notes_describe_exposure_and_access() -> None:
     notes = render()["raftkv/templates/NOTES.txt"]
-    assert "WARNING: auth.enabled is false" in notes
+    assert 'curl -H "Authorization: Bearer $TOKEN"' in notes
     assert "WARNING: tls.enabled is false" in notes
     notes = render({**TLS, **TOKENS})["raftkv/templates/NOTES.txt"]
     assert "WARNING" not in notes

@@ -95,7 +95,7 @@ def test_argo_cd_presync_hooks_have_their_dependencies() -> None:
         variable["valueFrom"]["configMapKeyRef"] for variable in job["env"] if "valueFrom" in variable
     ]
     assert [reference["optional"] for reference in references] == [True]
-    assert "volumes" not in spec
+    assert all(source["secret"]["optional"] for source in spec["volumes"][0]["projected"]["sources"])
 
 
 def hooks_of(manifest: Object) -> str:

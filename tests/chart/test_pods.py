@@ -19,7 +19,7 @@ from tests.support.ceph import running_ceph
 
 pytestmark = pytest.mark.needs("namespaces")
 
-VALUES = {"leaveSeconds": 0}
+VALUES = {"leaveSeconds": 0, "auth": {"enabled": False}}
 
 
 @pytest.fixture

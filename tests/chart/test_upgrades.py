@@ -14,12 +14,11 @@ import yaml
 from cryptography import x509
 
 from raftkv.config.kinds import MEMBERS_MAX
-from tests.chart.rendering import CHART, NAME, Object, objects, one, pod_of, render, secret_bytes
+from tests.chart.rendering import CHART, NAME, Object, container, objects, one, pod_of, render, secret_bytes
 from tests.support.seeds import seeds
 
 KEY, VOLUMES = "snapshots.encryption.existingSecret", "snapshots.encryption.volumes"
 ON = {
-    "auth.enabled": True,
     "tls.enabled": True,
     "tls.clientCertificates": True,
     "peerTls.enabled": True,
@@ -98,7 +97,6 @@ def test_a_store_in_extra_env_counts_but_one_in_a_sidecar_does_not() -> None:
 @pytest.mark.parametrize(
     ("name", "variable", "value"),
     [
-        ("auth.enabled", "RAFTKV_AUTH", "tokens"),
         ("tls.enabled", "RAFTKV_TLS_CERT", "/own/tls.crt"),
         ("tls.clientCertificates", "RAFTKV_TLS_CLIENT_CA", "/own/ca.crt"),
         ("peerTls.enabled", "RAFTKV_PEER_TLS_CERT", "/own/peer.crt"),
@@ -116,8 +114,90 @@ def test_a_variable_in_extra_env_is_equivalent_to_its_value(name: str, variable:
 
 
 def test_a_variable_that_enables_nothing_can_be_removed() -> None:
-    off = {"RAFTKV_AUTH": "off", "RAFTKV_ENCRYPT_DATA_DIR": "false", "RAFTKV_SNAPSHOTS": ""}
+    off = {"RAFTKV_BACKUP_KEY_FILE": "none", "RAFTKV_ENCRYPT_DATA_DIR": "false", "RAFTKV_SNAPSHOTS": ""}
     assert not omissions({"extraEnv": [{"name": name, "value": value} for name, value in off.items()]}, {})
+
+
+def auth_of(new: dict[str, Any], old: dict[str, Any] | None = None, **options: Any) -> list[str]:
+    """Returns the nodes' `--auth` flags after an upgrade from `old`."""
+    if old is not None:
+        options = {"existing": objects(nested(old)), "is_upgrade": True}
+    arguments = container(pod_of(objects(nested(new), **options)))["args"]
+    return [each.removeprefix("--auth=") for each in arguments if each.startswith("--auth=")]
+
+
+def variable(name: str, value: str) -> dict[str, Any]:
+    return {"extraEnv": [{"name": name, "value": value}]}
+
+
+def test_a_new_release_has_tokens_and_keeps_them() -> None:
+    own_secret = {"clusterSecret.existingSecret": "own"}
+    assert auth_of({}) == auth_of(own_secret, existing=[]) == ["tokens"]
+    assert auth_of({}, {}) == auth_of({}, {"auth.enabled": True}) == ["tokens"]
+    assert auth_of({"auth.existingSecret": "rotated"}, {}) == ["tokens"]
+    assert auth_of({"auth.enabled": False}, {}) == ["off"]
+
+
+@pytest.mark.parametrize("old", [{"auth.existingSecret": "own"}, variable("RAFTKV_AUTH", "tokens")])
+def test_an_upgrade_does_not_swap_a_forgotten_token_for_a_generated_one(old: dict[str, Any]) -> None:
+    assert omissions(old, {}) == {"auth.enabled"}
+    assert not omissions(old, old)
+
+
+@pytest.mark.parametrize("old", [{"auth.enabled": False}, variable("RAFTKV_AUTH", "off")])
+def test_an_open_release_is_upgraded_only_with_a_choice(old: dict[str, Any]) -> None:
+    with pytest.raises(helm_python.HelmError, match=r"auth\.enabled=true .* auth\.enabled=false"):
+        auth_of({}, old)
+    assert auth_of({"auth.enabled": True}, old) == ["tokens"]
+    assert auth_of({"auth.enabled": False}, old) == ["off"]
+
+
+@pytest.mark.parametrize(
+    ("values", "options"),
+    [
+        ({"clusterSecret.existingSecret": "own"}, {}),
+        ({}, {"is_upgrade": True}),
+    ],
+)
+def test_a_release_that_the_chart_cannot_see_needs_a_choice(values: Object, options: Object) -> None:
+    with pytest.raises(helm_python.HelmError, match="without cluster access"):
+        auth_of(values, **options)
+    assert auth_of(values | {"auth.enabled": True}, **options) == ["tokens"]
+    assert auth_of(values | {"auth.enabled": False}, **options) == ["off"]
+
+
+@pytest.mark.parametrize("name", ["RAFTKV_AUTH", "RAFTKV_CONFIG"])
+def test_no_flag_overrides_the_authentication_of_extra_env(name: str) -> None:
+    assert auth_of({"auth.enabled": False} | variable(name, "tokens")) == []
+
+
+@pytest.mark.parametrize("kind", ["NodePort", "LoadBalancer"])
+def test_a_service_that_leaves_kubernetes_needs_a_choice_of_tls(kind: str) -> None:
+    with pytest.raises(helm_python.HelmError, match=r"tls\.enabled=true .* tls\.enabled=false"):
+        objects(nested({"service.type": kind}))
+    for choice in ({"tls.enabled": True}, {"tls.enabled": False}, variable("RAFTKV_TLS_CERT", "/own")):
+        assert one(objects(nested({"service.type": kind} | choice)), "Service", NAME)["spec"]["type"] == kind
+
+
+@pytest.mark.parametrize(
+    ("value", "name", "off"),
+    [
+        ({"snapshots.url": ""}, "RAFTKV_SNAPSHOTS", "none"),
+        ({"config.mirror": ""}, "RAFTKV_MIRROR", "none"),
+        ({KEY: ""}, "RAFTKV_BACKUP_KEY_FILE", "none"),
+        ({VOLUMES: False}, "RAFTKV_ENCRYPT_DATA_DIR", "false"),
+    ],
+)
+def test_only_an_explicit_value_tells_the_nodes_to_end_a_protection(
+    value: Object, name: str, off: str
+) -> None:
+    def told(values: dict[str, Any]) -> list[str]:
+        variables = container(pod_of(objects(nested(values))))["env"]
+        return [each["value"] for each in variables if each["name"].startswith(name.removesuffix("_FILE"))]
+
+    assert (told({}), told(value)) == ([], [off])
+    assert told(value | variable(name.removesuffix("_FILE"), "own")) == ["own"]
+    assert "none" not in told(value | {"image.tag": "0.11.0"})
 
 
 @pytest.mark.parametrize("folder", ["templates", "templates/web/api", "templates/services/web/api/v1"])

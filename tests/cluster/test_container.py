@@ -27,6 +27,7 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
 from cluster.local import find_base_port
+from raftkv.access.secret import new_token
 from raftkv.client import SyncClient
 from scripts.image_build import python
 from tests.campaigns.traffic import PatientTraffic
@@ -233,6 +234,25 @@ def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
         assert client.get("hello").value == b"world"
 
 
+def test_the_image_serves_nobody_until_it_is_told_whom(docker: Docker, image: str) -> None:
+    name = f"raftkv-test-{secrets.token_hex(4)}"
+    options = (
+        "--network=none",
+        "--read-only",
+        "--tmpfs=/tmp",
+        f"--env=RAFTKV_SECRET={secrets.token_hex(32)}",
+    )
+    serve = (image, "serve", "--name=n1", "--member=n1=127.0.0.1:8401,http://127.0.0.1:8400")
+    with pytest.raises(AssertionError, match=r"(?s)RAFTKV_AUTH=tokens.*RAFTKV_AUTH=off"):
+        docker.run("run", "--rm", *options, *serve)
+    docker.run("run", "--detach", f"--name={name}", "--env=RAFTKV_AUTH=off", *options, *serve)
+    try:
+        put = ("raftkv", "kv", "put", "hello", "world", "--endpoints=127.0.0.1:8400", "--timeout=1m")
+        assert "revision" in docker.run("exec", name, *put)
+    finally:
+        docker.run("rm", "--force", "--volumes", name)
+
+
 def test_signal_is_handled_during_startup(docker: Docker, single_node: tuple[str, str, float]) -> None:
     """PID 1 ignores signals that have no handler, and Python takes a moment to install one."""
     name, _, _ = single_node
@@ -257,6 +277,19 @@ def test_the_manual_works_with_compose_v2(docker: Docker, image: str, tmp_path: 
             assert (
                 walk.run_page(section("docs/deploy/docker.md", "Run a three-node cluster with Compose")) > 0
             )
+    finally:
+        compose.run("down", "--volumes")
+
+
+def test_variables_make_compose_require_tokens(docker: Docker, image: str) -> None:
+    compose, token = Compose(docker, compose_commands()), new_token().text
+    compose.environment |= {"RAFTKV_SNAPSHOTS": "", "RAFTKV_AUTH": "tokens", "RAFTKV_BOOTSTRAP_TOKEN": token}
+    try:
+        compose.run("up", "--detach", *NAMES)
+        compose.wait_ready()
+        assert status_of(f"{compose.url('n2')}/v1/kv/hello") == 401
+        put = ("n1", "raftkv", "kv", "put", "hello", "world", "--timeout=1m")
+        assert "revision" in compose.run("exec", "-T", "-e", f"RAFTKV_TOKEN={token}", *put)
     finally:
         compose.run("down", "--volumes")
 

@@ -1,5 +1,5 @@
-# Argo CD renders charts without access to the cluster, so you must supply the cluster secret. Otherwise each
-# rendering would generate a new one. Argo CD runs the chart's membership job before each sync.
+# Argo CD renders charts without access to the cluster, so you must supply the Secrets, and set auth.enabled.
+# Otherwise each rendering would generate new ones. Argo CD runs the chart's membership job before each sync.
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:
@@ -19,6 +19,9 @@ spec:
       valuesObject:
         clusterSecret:
           existingSecret: kv-cluster  # generate it with `openssl rand -hex 32`, under the key `secret`
+        auth:
+          enabled: true
+          existingSecret: kv-admin  # generate it with `raftkv token generate`, under the key `token`
         monitoring:
           serviceMonitor: {enabled: true}
           prometheusRule: {enabled: true}

@@ -1,7 +1,5 @@
-# Enables token authentication and exposes the API through an Ingress. The initial administrator token is in the
-# Secret kv-raftkv-admin-token. Use it to create other tokens.
-auth:
-  enabled: true
+# Exposes the API through an Ingress. The initial administrator token is in the Secret kv-raftkv-admin-token. Use it
+# to create other tokens.
 ingress:
   enabled: true
   className: nginx

@@ -149,6 +149,8 @@ keeps its pod's settings during an upgrade. */}}
 {{- if .Values.auth.inPods }}
 - --bootstrap-token-file=/etc/raftkv/admin-token
 {{- end }}
+{{- else if has "RAFTKV_AUTH" .Values.declined }}
+- --auth=off
 {{- end }}
 {{- if not (or .Values.auth.enabled .Values.tls.enabled) }}
 - --allow-host={{ include "raftkv.fullname" . }}.{{ .Release.Namespace }}

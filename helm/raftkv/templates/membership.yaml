@@ -73,6 +73,8 @@ sets itself. The audit key's file is omitted, because only nodes mount it. */}}
     - --data-dir=/tmp
     {{- if .Values.auth.enabled }}
     - --auth=tokens
+    {{- else }}
+    - --auth=off
     {{- end }}
     {{- with .Values.snapshots.url }}
     - --snapshots={{ . }}

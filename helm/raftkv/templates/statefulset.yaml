@@ -77,8 +77,8 @@ spec:
             - {name: raft, containerPort: 8401, protocol: TCP}
             - {name: ops, containerPort: 8402, protocol: TCP}
           startupProbe:
-            {{- /* An automatic restore can take any time, and a restart would only repeat it. */}}
-            httpGet: {path: {{ if .Values.config.auto_restore }}/livez{{ else }}/startupz{{ end }}, port: ops, scheme: HTTP}
+            {{- /* Empty pods beside a backup wait for an operator or an automatic restore, for any length of time. */}}
+            httpGet: {path: {{ if or .Values.snapshots.url (has "RAFTKV_SNAPSHOTS" (include "raftkv.providedSettings" . | fromJsonArray)) }}/livez{{ else }}/startupz{{ end }}, port: ops, scheme: HTTP}
             timeoutSeconds: 3
             {{- toYaml .Values.startupProbe | nindent 12 }}
           readinessProbe:
@@ -165,6 +165,13 @@ spec:
 {{- end }}
 {{- with include "raftkv.storeEnv" . | trim }}
 {{ . }}
+{{- end }}
+{{- /* A node ends a protection that its data shows only if it is told so by name. */}}
+{{- range $name, $off := dict "RAFTKV_SNAPSHOTS" "none" "RAFTKV_MIRROR" "none" "RAFTKV_BACKUP_KEY_FILE" "none" "RAFTKV_ENCRYPT_DATA_DIR" "false" }}
+{{- if has (trimSuffix "_FILE" $name) $.Values.declined }}
+- name: {{ $name }}
+  value: {{ $off | quote }}
+{{- end }}
 {{- end }}
 # For `kubectl exec POD -- raftkv status`.
 - name: RAFTKV_ENDPOINTS

@@ -50,6 +50,7 @@ class Pods(Deployment, Namespace):
         self.requests = {}
         self._edit = edit
         self._values = {
+            "auth": {"enabled": False},
             **values,
             "leaveSeconds": 0,
             "snapshots": {"url": self.store},
