@@ -218,8 +218,9 @@ def to_json(part: Any) -> Any:
 
 def _operands_to_json(part: Mapping[str, Any]) -> Json:
     """Converts the fields of one operation or comparison."""
-    # In a comparison with another target, "value" is a revision, a version, a lease or a boolean.
-    has_stored_value = part.get("target", "value") == "value"
+    # In a comparison, "value" may also be a number, or for another target a lease or a boolean.
+    is_number = "target" in part and type(part.get("value")) is int
+    has_stored_value = part.get("target", "value") == "value" and not is_number
     converted: Json = {}
     for name, member in part.items():
         if name in _KEY_FIELDS:

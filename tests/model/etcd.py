@@ -67,8 +67,9 @@ ALL_WATCHES = -1  # The watch ID of a response to a progress request.
 class Etcd(Protocol):
     def supports(self, operation: Operation) -> bool:
         match operation:
-            case store.Transaction(_, success, failure):
-                return all(map(self.supports, success + failure))
+            case store.Transaction(compares, success, failure):
+                has_numbers = any(compare.is_numeric for compare in compares)
+                return not has_numbers and all(map(self.supports, success + failure))
             case store.Delete(limit=limit):
                 return not limit
             case store.Lock(ttl_s=ttl_s):

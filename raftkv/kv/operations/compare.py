@@ -3,6 +3,10 @@
 A comparison tests one field of a key, its **target**, against a constant. An absent key has 0 for each of its
 numbers. It has no value, so every comparison of its value is false, except `!=`.
 
+The target `value` compares bytes. The target `number` reads the value as a decimal integer of any length. If
+the key is absent or holds anything else, a comparison with an int is false, even `!=`. A comparison with an
+integer's digits then compares bytes, as `value` does.
+
 A range may have millions of keys. Its comparison therefore works on the blocks of the table (`kv/table.py`),
 and tests only those records of a block that can decide the result.
 """
@@ -10,7 +14,9 @@ and tests only those records of a block that can decide the result.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable
+from decimal import Decimal
 from itertools import islice
 from typing import Final, Literal, assert_never
 
@@ -21,15 +27,18 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.record import Field, Heads, Key, Record
 from raftkv.kv.table import Block, Table
 
-CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "exists"]
-RangeTarget = Literal["value", "mod_revision", "create_revision", "version", "exists", "lease"]
+CompareTarget = Literal["value", "number", "mod_revision", "create_revision", "version", "exists"]
+RangeTarget = Literal["value", "number", "mod_revision", "create_revision", "version", "exists", "lease"]
 CompareOperator = Literal["==", "!=", "<", ">"]
 
 NUMBERS_COMPARED_PER_KEY: Final = 5  # Comparing so many revisions takes as long as reading or deleting a key.
 
+INTEGER: Final = re.compile(rb"-?[0-9]+")
+
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Compares one key. `value` is bytes for the target "value", a bool for "exists", and else an int."""
+    """Compares one key. `value` is bytes for the target "value", a bool for "exists", and else an int. For
+    "number", it may also be bytes that match `INTEGER`."""
 
     key: Key
     target: CompareTarget
@@ -61,12 +70,16 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def weighted(self, keys: int) -> int:
         """Returns how many keys could be read in the time that it takes to compare this many."""
-        return keys if self.target in ("value", "lease") else math.ceil(keys / NUMBERS_COMPARED_PER_KEY)
+        return (
+            keys
+            if self.target in ("value", "number", "lease")
+            else math.ceil(keys / NUMBERS_COMPARED_PER_KEY)
+        )
 
     def _deciding(self, block: Block, extremes: Extremes) -> Iterable[Record]:
         """Returns some of the block's records. If the comparison holds for them, it holds for all."""
         target, records = self.target, block.values()
-        if target == "value" or len(block) <= 2:  # Two records are their own extremes.
+        if target == "value" or target == "number" or len(block) <= 2:  # Two records are their own extremes.
             return records
         if target == "exists":
             return islice(records, 1)
@@ -97,16 +110,18 @@ class Extremes:
         return found
 
 
-def orders_values(compare: Compare | RangeCompare) -> bool:
-    """Whether it applies `<` or `>` to values. Only such a comparison needs the bytes of an offloaded value,
-    since the digest is enough to test equality."""
+def reads_values(compare: Compare | RangeCompare) -> bool:
+    """Whether it needs the bytes of an offloaded value. The digest is enough to test bytes for equality."""
+    if compare.target == "number":
+        return True
     return compare.target == "value" and compare.operator in ("<", ">") and type(compare.value) is bytes
 
 
 def holds_for(compare: Compare | RangeCompare, stored: Record | None, machine: Machine) -> bool:
     """Evaluates the comparison for one record. None stands for an absent key."""
-    expected, operator = compare.value, compare.operator
-    actual: bytes | bool | int
+    operator = compare.operator
+    expected: bytes | bool | int | Decimal = compare.value
+    actual: bytes | bool | int | Decimal
     match compare.target:
         case "value":
             if stored is None or not isinstance(expected, bytes):
@@ -114,6 +129,15 @@ def holds_for(compare: Compare | RangeCompare, stored: Record | None, machine: M
             if operator in ("==", "!="):
                 return record.has_value(stored, expected) == (operator == "==")
             actual = machine.value(stored)
+        case "number":
+            if stored is None:
+                return False
+            actual = machine.value(stored)
+            digits = expected if isinstance(expected, bytes) else str(expected).encode()
+            if INTEGER.fullmatch(actual) and INTEGER.fullmatch(digits):
+                actual, expected = Decimal(actual.decode()), Decimal(digits.decode())  # `int` has a limit.
+            elif not isinstance(expected, bytes):
+                return False
         case "exists":
             actual = stored is not None
         case "create_revision":

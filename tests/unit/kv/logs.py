@@ -124,6 +124,7 @@ TOPICS = {
         *(CompleteJob, FailJob, op.EndLease, op.SetPrefixQuota),
     ),
     "restored_locks": (*LEASES, *CLAIMS * 2, op.StopRenewals, AddJob, ClaimJob, CompleteJob),
+    "level_14": (*DATA, op.ExpireOutcomes, *LEASES, *CLAIMS * 2),
     "objects": (*PUTS, op.DeleteRange, *UPLOADS, *get_args(values.ValueCommands)),
 }
 
@@ -149,7 +150,7 @@ def shrink_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         sorting: {"SORTED_AT_ONCE": 2},
         record: {"_ROWS_PER_CALL": 2},
         state_hash: {"_PARTS_AT_ONCE": 5, "_PIECES_AT_ONCE": 2},
-        leases: {"LONG_QUEUE_MIN": 1, "KNOWN_QUEUES_MAX": 1, "_READ_AT_ONCE": 1},
+        leases: {"_READ_AT_ONCE": 1},
         queues: {"SKIPPED_KEYS_MIN": 1, "INDEXES_MAX": 3},
         objects: {"_SCANNED_AT_ONCE": 2},
         idempotency: {"_SCANNED_AT_ONCE": 2},
@@ -164,10 +165,12 @@ class _Writer:
         self._random = Random(topic).random  # Only this method is guaranteed to keep its sequence.
         self._steps = (*STEPS, *(Enqueue, EnqueueDelayed) * 8) if topic == "jobs_in_transactions" else STEPS
         self._store: dict[bytes, bytes] = {}
+        self._level = 14 if topic == "level_14" else 5
         if topic == "before_level_5":
             self.apply(1, op.KeepHistory(30, 1 << 20, 1 << 30, 0))
         elif topic != "first_release":
-            self.apply(1, op.BeginTerm(30, 1 << 20, 1 << 30, 0, hashes_ranges_in="c1", isolates_in="c1"))
+            rules = {"cluster_level": self._level, "hashes_ranges_in": "c1", "isolates_in": "c1"}
+            self.apply(1, op.BeginTerm(30, 1 << 20, 1 << 30, 0, **rules))
             self.apply(1, op.Adopt("c1", 0))
         if values.MoveValues in TOPICS[topic]:
             self.apply(1, values.SetValueMode("on"))
@@ -183,7 +186,8 @@ class _Writer:
             return None
         number, request = len(self.log) // 20 + self.pick(1, 2, 3), self.pick(b"f", b"f", b"g") * 16
         terms = self.pick(1, 15 * TICK_MS, Terms(0, is_fenced=True), Terms(15 * TICK_MS, is_fenced=True))
-        key = self.pick(b"", b"t1\0") + self.pick(b"c/%d", b"d/%d", b"plain%d") % number
+        sequence = b"d" * (16 if self._level == 14 else 1)
+        key = self.pick(b"", b"t1\0") + self.pick(b"c/%d", sequence + b"/%d", b"plain%d") % number
         return op.Idempotency(
             key, self.pick(request, acknowledging(request, number - 1), Qualified(request, terms))
         )
@@ -198,8 +202,10 @@ class _Writer:
 
     def _data_fields(self, kind: type) -> dict:
         if kind in (op.Compare, op.RangeCompare):
-            target = self.pick(*get_args(CompareTarget if kind is op.Compare else RangeTarget))
+            targets = get_args(CompareTarget if kind is op.Compare else RangeTarget)
+            target = self.pick(*(each for each in targets if each != "number" or self._level == 14))
             choices = {"value": VALUES, "exists": FLAG, "version": (0, 1, 2), "lease": (0, 1)}
+            choices["number"] = (1, -7, 9, b"9", b"012")
             return {"target": target, "value": self.pick(*choices.get(target, (0, self._revision())))}
         if kind in CLAIMS:
             lease = self.pick(1, 2, 3)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from itertools import compress, repeat
 from operator import is_not
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 import msgspec
 from msgspec import UNSET, UnsetType, defstruct
@@ -42,11 +42,14 @@ from raftkv.api.wire.parsing import decode_base64, lease_of, over_limit, parse_t
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge, RaftkvError
 from raftkv.kv.operations import RangeTransaction, Step, Transaction
-from raftkv.kv.operations.compare import Compare, CompareOperator, RangeCompare, RangeTarget
+from raftkv.kv.operations.compare import INTEGER, Compare, CompareOperator, RangeCompare, RangeTarget
 from raftkv.kv.operations.operation import RangeOperation
-from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN
 from raftkv.kv.operations.queues import Enqueue, EnqueueDelayed
 from raftkv.kv.prefixes import prefix_end
+from raftkv.levels import LEVEL_MIN, WITH_NUMBERS
+
+_Target = Literal["value", "mod_revision", "create_revision", "version", "exists", "lease"]
 
 TRANSACTION_DEPTH_MAX = 8  # the limit on nested transactions
 # A decoded operation takes a hundred bytes or more, although `{},` has three. So a body with more objects
@@ -71,7 +74,7 @@ class _RangeBody(KeyBody):
 
 
 class CompareBody(_RangeBody, kw_only=True):
-    target: RangeTarget
+    target: _Target
     op: CompareOperator = "=="
     value: str | int | bool | UnsetType = UNSET
     base64: Text = UNSET
@@ -155,14 +158,14 @@ _ALLOWED = {
     "compare": f"{_RANGE}; target, op, value, base64",
     "success": _OPERATIONS,
     "failure": _OPERATIONS,
-    "target": ", ".join(get_args(RangeTarget)),
+    "target": ", ".join(get_args(_Target)),
     "op": "==, !=, < or >",
     **{name: ", ".join(body.__struct_fields__) for name, body in _OPERATION_BODIES.items()},
 }
 
 
-def parse_transaction(body: bytes, limits: Limits) -> Transaction:
-    """Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
+def parse_transaction(body: bytes, limits: Limits, level: int = WITH_NUMBERS) -> Transaction:
+    """`level` is the cluster's. Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
     check_utf8(body, "body")
     if len(body) > UNCOUNTED_OBJECTS_MAX and body.count(b"{") > UNCOUNTED_OBJECTS_MAX:
         _check_count(body, limits)
@@ -174,7 +177,7 @@ def parse_transaction(body: bytes, limits: Limits) -> Transaction:
         raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
     if _is_older_retry(parsed):
         parsed.success[0].touch.no_ttl = True
-    return _transaction(parsed, at="", limits=limits)
+    return _transaction(parsed, at="", limits=limits, level=level)
 
 
 def _check_count(body: bytes, limits: Limits) -> None:
@@ -215,15 +218,17 @@ def _count_within_depth(body: TransactionBody, depth: int) -> int:
     return count
 
 
-def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool = False) -> Transaction:
+def _transaction(
+    body: TransactionBody, at: str, limits: Limits, level: int, *, nested: bool = False
+) -> Transaction:
     """Builds a plain `Transaction` if that suffices. Only a `RangeTransaction` can compare ranges, or be
     `nested` in another."""
-    success = _branch(body.success, at + "success", limits)
-    failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
+    success = _branch(body.success, at + "success", limits, level)
+    failure = _branch(body.failure, at + "failure", limits, level) if body.failure else ()
     plain: list[Compare] = []
     ranges: list[RangeCompare] = []
     for number, compare_body in enumerate(body.compare):
-        compare = _compare(compare_body, f"{at}compare[{number}]", limits)
+        compare = _compare(compare_body, f"{at}compare[{number}]", limits, level)
         if isinstance(compare, Compare):
             plain.append(compare)
         else:
@@ -233,14 +238,14 @@ def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool
     return Transaction(tuple(plain), success, failure)
 
 
-def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[Step, ...]:
+def _branch(operations: list[OperationBody], at: str, limits: Limits, level: int) -> tuple[Step, ...]:
     steps: list[Step] = []
     for number, operation in enumerate(operations):
-        steps.append(_operation(operation, f"{at}[{number}]", limits))
+        steps.append(_operation(operation, f"{at}[{number}]", limits, level))
     return tuple(steps)
 
 
-def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
+def _operation(body: OperationBody, at: str, limits: Limits, level: int) -> Any:
     """Builds one step of a branch."""
     payloads = astuple(body)
     if body.put is not UNSET and payloads.count(UNSET) == len(payloads) - 1:  # the most common operation
@@ -252,7 +257,7 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     (name,) = present
     payload, at = getattr(body, name), f"{at}.{name}"
     if name == "txn":
-        return _transaction(payload, f"{at}.", limits, nested=True)
+        return _transaction(payload, f"{at}.", limits, level, nested=True)
     if name == "enqueue":
         return _enqueue(payload, at, limits)
     if name in ON_RANGE:
@@ -330,15 +335,27 @@ def _conflict(at: str) -> BadRequest:
     )
 
 
-def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
+def _compare(body: CompareBody, at: str, limits: Limits, level: int) -> Compare | RangeCompare:
     """Builds a comparison. `Compare` does not support the target `lease`, so that becomes a `RangeCompare` on
     a range of one key."""
-    target, value = body.target, _expected_value(body, at)
+    target: RangeTarget = body.target
+    value = _expected_value(body, at)
+    if target == "value" and _compares_numbers(body.op, value, level):
+        target = "number"
     names_key = body.key is not UNSET or body.key_base64 is not UNSET
     start, end = _range(body, at, limits)
     if names_key and target != "lease":
         return Compare(start, target, body.op, value)
     return RangeCompare(start, end, target, body.op, value)
+
+
+def _compares_numbers(operator: CompareOperator, value: bytes | int, level: int) -> bool:
+    """Equality with text stays exact, because a compare-and-swap must tell `007` from `7`. Until every member
+    can compare numbers, text is ordered as in the previous release, and an int is rejected."""
+    if isinstance(value, int):
+        return True
+    is_upgrading = LEVEL_MIN <= level < WITH_NUMBERS  # A lower level is that of a node that is starting.
+    return operator in ("<", ">") and not is_upgrading and INTEGER.fullmatch(value) is not None
 
 
 def _expected_value(body: CompareBody, at: str) -> bytes | bool | int:
@@ -348,13 +365,20 @@ def _expected_value(body: CompareBody, at: str) -> bytes | bool | int:
         if body.target != "value" or not isinstance(body.value, UnsetType):
             raise BadRequest(f"{at}.base64: replaces value, and is valid only for target value")
         return decode_base64(body.base64, at + ".base64")
-    if body.target in ("value", "lease"):
+    if body.target == "value":
+        if isinstance(expected, str):
+            return expected.encode()
+        if type(expected) is not int or not INTEGER_MIN <= expected <= INTEGER_MAX:
+            raise BadRequest(
+                f"{at}.value: must be a string or an integer of 64 bits (or use base64), not "
+                f"{_describe(expected)}"
+            )
+        return expected
+    if body.target == "lease":
         if not isinstance(expected, str):
-            raise BadRequest(f"{at}.value: must be a string (or use base64), not {_describe(expected)}")
-        if body.target == "lease":
-            means_no_lease = not expected.strip("0")
-            return 0 if means_no_lease else lease_of(expected, at + ".value")
-        return expected.encode()
+            raise BadRequest(f"{at}.value: must be a string, not {_describe(expected)}")
+        means_no_lease = not expected.strip("0")
+        return 0 if means_no_lease else lease_of(expected, at + ".value")
     if body.target == "exists":
         if not isinstance(expected, bool):
             raise BadRequest(f"{at}.value: must be true or false, not {_describe(expected)}")

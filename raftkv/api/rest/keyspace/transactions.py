@@ -38,7 +38,7 @@ def _decode(request: Request) -> Write:
     check_media_type(request, JSON)
     if len(body) > limits.body_bytes_max:
         raise body_too_large(limits, len(body))
-    command = parse_transaction(body, limits)
+    command = parse_transaction(body, limits, request.service.leadership.level)
     return Write(command, partial(_encode, command), len(body))
 
 
