@@ -1,7 +1,7 @@
 """Stores the result of each write with an idempotency key, its *outcome*, so that a retry gets it again.
 
-For example, a client increments a counter with the idempotency key `app/7`. The result, 42, is stored, but
-the response is lost. A retry with `app/7` returns 42 without incrementing again. A different request with
+For example, a client increments a counter with the idempotency key `order/7`. The result, 42, is stored, but
+the response is lost. A retry with `order/7` returns 42 without incrementing again. A different request with
 that key is rejected.
 
 There are three kinds of keys:
@@ -9,8 +9,12 @@ There are three kinds of keys:
 - A *long-lived* key is kept for the TTL that its request specifies (`long_lived.py`), even if it has the form
   of a sequence key.
 - For a *sequence* key, `<client>/<n>`, the last 1,024 outcomes of each client are kept, counted from the
-  highest n. They are forgotten once the client has written nothing for 120 to 240 s of log time.
-- Any other key is kept for at least 120 s of log time.
+  highest n. They are forgotten once the client has written nothing for 120 to 240 s of log time. The client
+  is 16 hexadecimal digits, to which a hyphen and a number may be added.
+- Any other key is *plain*, and is kept for at least 120 s of log time.
+
+Below `WITH_NATURAL_KEYS`, any name can be a client, such as `order`. Such a sequence takes no more writes
+once the level has risen, but answers retries until it is forgotten.
 
 The first request under a key decides its kind. A retry finds the outcome even if it specifies another TTL.
 
@@ -78,9 +82,11 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 from msgspec.structs import astuple
 
+from raftkv.kv.history.bounds import Bounds
 from raftkv.kv.long_lived import TTL_MS_MAX, LongLivedOutcomes
 from raftkv.kv.record import Items
 from raftkv.kv.table import Table
+from raftkv.levels import WITH_NATURAL_KEYS
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Rejected, Result
 
 # How long an entry waits in the expiry queue, in log time.
@@ -101,7 +107,8 @@ _PLAIN_TAG: Final = b"p"
 _CLIENT_TAG: Final = b"c"
 _DROPPING_TAG: Final = b"d"
 
-_CLIENT_KEY = re.compile(rb"((?:[0-9a-z]+\0)?[A-Za-z0-9_-]{1,64})/([1-9][0-9]{0,18})")
+_SEQUENCE_KEY = re.compile(rb"((?:[0-9a-z]+\0)?[0-9a-f]{16}(?:-[0-9]{1,9})?)/([1-9][0-9]{0,18})")
+_NUMBERED_KEY = re.compile(rb"((?:[0-9a-z]+\0)?[A-Za-z0-9_-]{1,64})/([1-9][0-9]{0,18})")
 _QUEUE_KEY = struct.Struct(">Qc")
 _CLIENT = struct.Struct("<QQQQ")
 _OUTCOME_KEY = struct.Struct(">QQ")
@@ -153,7 +160,7 @@ def _acknowledged_by(fingerprint: Fingerprint) -> int:
 
 
 def is_sequence(key: bytes) -> bool:
-    return _CLIENT_KEY.fullmatch(key) is not None
+    return _SEQUENCE_KEY.fullmatch(key) is not None
 
 
 def terms_of(fingerprint: Fingerprint) -> Terms:
@@ -203,9 +210,20 @@ class IdempotencyTable:
     Each row of `plain` and of `clients` has exactly one entry in `queue`, so every outcome expires.
     """
 
-    __slots__ = ("clients", "due_ms", "held_bytes", "long_lived", "outcomes", "plain", "queue", "sequence")
+    __slots__ = (
+        "_bounds",
+        "clients",
+        "due_ms",
+        "held_bytes",
+        "long_lived",
+        "outcomes",
+        "plain",
+        "queue",
+        "sequence",
+    )
 
-    def __init__(self, changes: list[bytes] | None = None) -> None:
+    def __init__(self, bounds: Bounds, changes: list[bytes] | None = None) -> None:
+        self._bounds = bounds  # for the level
         self.plain = Table(changes)
         self.clients = Table(changes)
         self.outcomes = Table(changes)
@@ -281,11 +299,21 @@ class IdempotencyTable:
             return Slot(key) if stored is None else _replay(stored, fingerprint)
         if self.long_lived.holdings and (stored := self.long_lived.get(key)):
             return _replay(stored, fingerprint)
-        match = _CLIENT_KEY.fullmatch(key)
-        if match is None:
-            stored = self.plain.get(key)
-            return Slot(key) if stored is None else _replay(stored, fingerprint)
-        client, n = match[1], int(match[2])
+        if match := self._match_sequence(key):
+            return self._lookup_in_sequence(match[1], int(match[2]), fingerprint)
+        if stored := self.plain.get(key):
+            return _replay(stored, fingerprint)
+        if self.clients.count and (match := _NUMBERED_KEY.fullmatch(key)):  # from before the level rose
+            known = self._lookup_in_sequence(match[1], int(match[2]), fingerprint)
+            if isinstance(known, Known):
+                return known
+        return Slot(key)
+
+    def _match_sequence(self, key: bytes) -> re.Match[bytes] | None:
+        """Splits the key into its client and its number, if it is a sequence key at the current level."""
+        return (_SEQUENCE_KEY if self._bounds.level >= WITH_NATURAL_KEYS else _NUMBERED_KEY).fullmatch(key)
+
+    def _lookup_in_sequence(self, client: bytes, n: int, fingerprint: Fingerprint) -> Known | Slot:
         header = self.clients.get(client)
         if header is None:
             return Slot(client, n)
@@ -315,11 +343,11 @@ class IdempotencyTable:
         return None if stored is None else _outcome(stored).fingerprint
 
     def _row(self, key: bytes) -> bytes | None:
-        if stored := self.long_lived.get(key):
+        if stored := self.long_lived.get(key) or self.plain.get(key):
             return stored
-        match = _CLIENT_KEY.fullmatch(key)
+        match = _NUMBERED_KEY.fullmatch(key)
         if match is None:
-            return self.plain.get(key)
+            return None
         client, n = match.groups()
         header = self.clients.get(client)
         if header is None:
@@ -341,7 +369,7 @@ class IdempotencyTable:
 
     def adds_outcome(self, keyed: Keyed) -> bool:
         """Whether the key needs more memory, and not just a place in the window of a known client."""
-        match = _CLIENT_KEY.fullmatch(keyed.key)
+        match = self._match_sequence(keyed.key)
         return match is None or self.clients.get(match[1]) is None
 
     def released_bytes(self, keyed: Keyed) -> int:
@@ -368,7 +396,7 @@ class IdempotencyTable:
         return known
 
     def _note_use(self, key: bytes, now_ms: int) -> None:
-        match = _CLIENT_KEY.fullmatch(key)
+        match = self._match_sequence(key)
         if match is None:
             return
         client, _ = match.groups()

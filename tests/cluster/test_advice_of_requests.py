@@ -45,12 +45,12 @@ def test_a_new_idempotency_key_is_used(admin: SyncClient) -> None:
 
 @advice("idempotency_expired")
 def test_a_key_is_read_before_it_is_written_again(admin: SyncClient) -> None:
-    admin.put("early", b"1", idempotency_key="writer/1")
-    admin.put("late", b"", idempotency_key="writer/5000")
+    admin.put("early", b"1", idempotency_key="0123456789abcdef/1")
+    admin.put("late", b"", idempotency_key="0123456789abcdef/5000")
     with pytest.raises(ClientError, match="read before writing again"):
-        admin.put("early", b"1", idempotency_key="writer/1")
+        admin.put("early", b"1", idempotency_key="0123456789abcdef/1")
     assert admin.get("early").value == b"1"
-    admin.put("early", b"2", idempotency_key="writer/5001")
+    admin.put("early", b"2", idempotency_key="0123456789abcdef/5001")
 
 
 @advice("forbidden", "unauthenticated")

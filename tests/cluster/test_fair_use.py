@@ -228,7 +228,7 @@ def test_client_cannot_exhaust_idempotency_keys_of_another(cluster: LocalCluster
         admin.create_token(name, [("read", f"{name}/"), ("write", f"{name}/")])["token"]
         for name in ("t1", "t2")
     )
-    for key in ("job/1000000", "a-key"):
+    for key in ("0123456789abcdef/1000000", "a-key"):
         for name, token in (("t1", first), ("t2", second), ("t1", first)):
             with connect(cluster, "n1") as connection:
                 line = f"POST /v1/kv/{name}/n?op=incr"
@@ -236,7 +236,7 @@ def test_client_cannot_exhaust_idempotency_keys_of_another(cluster: LocalCluster
                 assert connection.recv(12) == b"HTTP/1.1 200"
     with connect(cluster, "n1") as connection:
         line = "POST /v1/kv/t2/n?op=incr"
-        connection.sendall(request(line, second, "Content-Length: 0", "Idempotency-Key: job/1"))
+        connection.sendall(request(line, second, "Content-Length: 0", "Idempotency-Key: 0123456789abcdef/1"))
         assert connection.recv(12) == b"HTTP/1.1 422", "its own number is out of its window"
     assert [admin.get(f"{name}/n").value for name in ("t1", "t2")] == [b"2", b"2"]
 

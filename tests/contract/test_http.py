@@ -6,6 +6,7 @@ import asyncio
 import base64
 import hashlib
 import json
+import secrets
 from urllib.parse import quote
 
 import pytest
@@ -697,9 +698,10 @@ async def test_reusing_an_idempotency_key_for_a_different_request_is_rejected(
 
 
 async def test_a_sequence_number_below_the_window_is_rejected(http: Http, name: str) -> None:
-    for number in (1, 5000):
-        await http("PUT", path(name), b"v", {"Idempotency-Key": f"{name}/{number}"})
-    expired = await http("PUT", path(name), b"v", {"Idempotency-Key": f"{name}/2"})
+    sequence = secrets.token_hex(8)
+    for key in (f"{sequence}/1", f"{sequence}/5000", f"{name}/5000", f"{name}/2"):
+        assert (await http("PUT", path(name), b"v", {"Idempotency-Key": key})).status in (200, 201)
+    expired = await http("PUT", path(name), b"v", {"Idempotency-Key": f"{sequence}/2"})
     assert (expired.status, expired.json["code"], expired.json["outcome"]) == (
         422,
         "idempotency_expired",

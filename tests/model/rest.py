@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import Any
@@ -197,6 +198,9 @@ class Rest(Protocol):
                 raise Violation(
                     "response", f"{method} {target} got the response to another request: {response}"
                 )
+            is_expired = response.status == 422 and b"idempotency_expired" in response.body
+            if is_expired and not re.fullmatch(r"[0-9a-f]{16}/[0-9]+", attempt.idempotency_key or ""):
+                raise Violation("error", f"the key {attempt.idempotency_key!r} was taken for a sequence")
             if response.status != 307:
                 return response
             location = urlsplit(response.headers["location"])

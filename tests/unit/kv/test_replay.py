@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.backup.tiered.resolver import has_offloaded_value
 from raftkv.kv.command import decode
-from raftkv.kv.idempotency import KEEP_MS, IdempotencyTable, Known, Qualified
+from raftkv.kv.idempotency import KEEP_MS, Known, Qualified
 from raftkv.kv.image import Layout
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Forwarded
@@ -68,7 +68,10 @@ def test_every_field_of_a_result_survives_in_its_stored_outcome(topic: str, monk
     results = [each.result for *_, each in log_of(topic)[0][:400] if each.result.final]
     results = [each for each in results if not isinstance(each, IdempotencyExpired | IdempotencyMismatch)]
     shrink_steps(monkeypatch)
-    table, kinds = IdempotencyTable(), [(b"k%d", b"f"), (b"c/%d", b"f"), (b"k%d", Qualified(b"f", KEEP_MS))]
+    table, kinds = (
+        Machine().idempotency,
+        [(b"k%d", b"f"), (b"c/%d", b"f"), (b"k%d", Qualified(b"f", KEEP_MS))],
+    )
     for number, result in enumerate(results, 1):
         name, fingerprint = kinds[number % len(kinds)]
         table.keep(table.lookup(name % number, fingerprint), fingerprint, result, 0)

@@ -49,8 +49,7 @@ REQUEST_HEADERS = {
     "Accept": "Set to `application/x-ndjson` to receive one item per line.",
     "Content-Type": "Media type of the body. The type of a value is stored and returned with it.",
     "Idempotency-Key": "Makes the request safe to retry (1 to 128 printable bytes). For 2 minutes, or for "
-    "`idempotency_ttl`, a repeated request returns the original response. Unless `idempotency_ttl` is "
-    "set, a key of the form `NAME/NUMBER` is treated as a sequence number.",
+    "`idempotency_ttl`, a repeated request returns the original response.",
     "If-Match": 'Proceed only if the revision of the key matches this ETag, such as `"57"`. `*` matches any '
     "existing key.",
     "If-None-Match": "For a write, `*` requires that the key does not exist. A read returns 304 if the ETag "
