@@ -29,11 +29,9 @@ from typing import ClassVar, Literal, Self
 Outcome = Literal["not_applied", "unknown"]
 # A cause tells apart errors that were released with the same code. `api/wire/problems.py` describes each.
 Cause = Literal[
-    "blocked_by_key",
     "idempotency_full",
     "no_quorum",
     "response_too_large",
-    "too_many_keys",
     "upgrade_required",
     "value_unreadable",
 ]

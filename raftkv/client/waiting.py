@@ -31,4 +31,3 @@ class Callbacks:
 
 
 on_retry: Final = Callbacks()  # An attempt has failed, and another will follow.
-on_lock_blocked: Final = Callbacks()  # A lock has begun to wait behind an unrelated key.

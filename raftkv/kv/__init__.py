@@ -14,7 +14,7 @@ The parts of the state:
 
     record.py        what is stored for one key
     history/         recent changes, for watches and reads at past revisions
-    leases.py        keys that expire together, and the holders of locks
+    leases.py        keys that expire together; `claims.py` finds the holders of locks
     idempotency.py   outcomes that make a retried write apply once; `long_lived.py` keeps some for days
     tokens.py        tokens, users and roles
     quotas.py        limits for a prefix or a token; `usage.py` measures what a prefix holds

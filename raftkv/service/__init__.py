@@ -14,7 +14,7 @@ Handlers read the state machine directly once the read barrier has found it fres
     watches.py        schedules watchers and reports their progress; `watchers.py` has their states
     watch_feeds.py    encodes their messages, once for all watchers of a range
     leases.py         renews leases in batches
-    locks.py          waits for locks and elections; `lock_queue.py` defines their keys
+    locks.py          waits for locks and elections; `lock_queue.py` reads their claims
     lock_list.py      finds the locks under a prefix
     queue_waiters.py  wakes one waiting worker for each job that is ready
     capacity.py       rejects writes that add data while the quota, the memory or a disk is short

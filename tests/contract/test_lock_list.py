@@ -29,7 +29,7 @@ async def test_the_pages_hold_each_lock_once_as_it_shows_itself(
     node: Node, limits: Limits, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "BLOCK_KEYS_MAX", 4)
-    monkeypatch.setattr(lock_list, "KEYS_AT_ONCE", 200)
+    monkeypatch.setattr(lock_list, "CLAIMS_AT_ONCE", 5)
     rng, names = random.Random(seed), set()
     for lease in rng.sample(range(16, 256), 40):
         name = "/".join(rng.choices(("a", "5", "a-", "z"), k=rng.randint(1, 3)))

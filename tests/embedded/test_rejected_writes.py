@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.client import Client, LockLost, NotFound, Put
-from raftkv.kv.leases import LOCK_KEYS_MAX
+from raftkv.kv.claims import SCANNED_KEYS_MAX
 
 pytestmark = pytest.mark.team("shop/")
 
@@ -45,24 +45,14 @@ async def test_the_error_of_the_write_leaves_the_block_unchanged(client: Client)
     assert raised.value.outcome == "not_applied"
 
 
-async def test_an_older_key_that_gets_a_ttl_does_not_end_the_claim(client: Client) -> None:
+async def test_other_keys_under_the_name_do_not_affect_the_lock(client: Client) -> None:
     await client.put("shop/lock/status", "idle")
     async with client.lock("shop/lock", ttl_s=600) as lock:
         await client.touch("shop/lock/status", ttl_s=600)
-        with pytest.raises(LockLost):
-            await client.put("shop/k", "", lock=lock)
-        assert lock.held
-
-
-async def test_too_many_keys_under_the_name_do_not_end_the_claim(client: Client) -> None:
-    async with client.lock("shop/lock", ttl_s=600) as lock:
-        for i in range(LOCK_KEYS_MAX // 100):
+        for i in range(SCANNED_KEYS_MAX // 100):
             await client.txn(success=[Put(f"shop/lock/{i}/{j}", "") for j in range(100)])
-        for method, arguments in WRITES.items():
-            with pytest.raises(LockLost, match="fewer keys"):
-                await getattr(client, method)(*arguments, lock=lock, **OPTIONS.get(method, {}))
-        assert lock.held
-        await client.delete(f"shop/lock/{lock.lease}")  # This leaves exactly the limit.
+        await client.put("shop/k", "", lock=lock)
+        await client.delete(f"shop/lock/{lock.lease}")
         with pytest.raises(LockLost, match="nobody holds it"):
             await client.put("shop/k", "", lock=lock)
         assert not lock.held

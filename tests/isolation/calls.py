@@ -157,7 +157,7 @@ class Generator:
 
     def _claim(self, lock: bytes) -> Item | None:
         queue = claims(self._machine, lock + b"/")
-        return self._any(queue[0], self._any(*queue)).item if queue else None
+        return self._any(queue[0], self._any(*queue)) if queue else None
 
     def _token(self, lock: bytes) -> int:
         claim = self._claim(lock)

@@ -109,6 +109,10 @@ class Compare:
     operator: Literal["==", "<", ">"]
     value: str | int
 
+    @property
+    def is_numeric(self) -> bool:
+        return self.field == "value" and isinstance(self.value, int)
+
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
@@ -257,7 +261,8 @@ def select(state: State, keys: Range) -> list[Item]:
 
 def holder(state: State, lock: str) -> Item | None:
     """Returns the oldest claim on the lock. Its create revision is the fencing token."""
-    claims = select(state, Range.prefix(lock + "/"))
+    below = select(state, Range.prefix(lock + "/"))
+    claims = [item for item in below if item.lease and item.key == claim_key(lock, item.lease)]
     return min(claims, key=lambda claim: claim.create_revision, default=None)
 
 
@@ -270,6 +275,8 @@ def _holds(compare: Compare, state: State) -> bool:
     if not items and compare.field == "value":
         return False
     test = {"==": operator.eq, "<": operator.lt, ">": operator.gt}[compare.operator]
+    if compare.is_numeric:
+        return all(item.value.isdigit() and test(int(item.value), compare.value) for item in items)
     return all(test(getattr(item, compare.field), compare.value) for item in items or [_absent("")])
 
 

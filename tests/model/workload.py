@@ -50,7 +50,8 @@ KEYS = [f"k/{group}{number}" for group in "abc" for number in range(6)]
 RANGES = [Range.prefix("k/"), Range.prefix("k/a"), Range.prefix("k/c"), Range("k/a3", "k/c2")]
 BULK_KEYS = [f"bulk/{number}" for number in range(12)]  # More than a small history holds.
 COUNTERS = ["n/0", "n/1"]
-LOCKS = ["lock-a", "lock-b"]
+LOCKS = ["lock-a", "lock-a/b"]  # The names nest.
+MARKER = "lock-a/last-run"  # It has a lease, but is no claim.
 LAST_KEYS = ["k/a4", "k/c0"]  # Every watch covers one of these.
 
 OUTCOMES_KEPT = 1024  # For a client that numbers its idempotency keys.
@@ -130,6 +131,8 @@ class KeyClient(Writer):
         self._recent: deque[tuple[Call, str]] = deque(maxlen=10)  # Writes and their idempotency keys.
         self._last_finished: tuple[Call, str] | None = None  # The latest of them that got its response.
         self._sequence = 0
+        # Only the first makes its numbers a sequence.
+        self._key_names = (f"{rng.getrandbits(64):016x}/", f"{name}/", f"{name} ")
         self._mod_revisions: dict[str, int] = {}
 
     async def work(self) -> None:
@@ -165,7 +168,8 @@ class KeyClient(Writer):
             return
         if self.rng.random() < 0.2:
             self._sequence += OUTCOMES_KEPT
-            await self.call(Put(KEYS[0], self.value()), idempotency_key=f"{self.name}/{self._sequence}")
+            for name in self._key_names[:2]:
+                await self.call(Put(KEYS[0], self.value()), idempotency_key=f"{name}{self._sequence}")
         await self._send_again(*self.rng.choice(self._recent))
 
     async def _send_again(self, call: Call, key: str) -> None:
@@ -198,7 +202,7 @@ class KeyClient(Writer):
         if self.rng.random() >= self._keyed:
             return None
         self._sequence += 1
-        return f"{self.name}{self.rng.choice('/ ')}{self._sequence}"
+        return f"{self.rng.choice(self._key_names)}{self._sequence}"
 
     def _pick(self, choose: Callable[[], Operation]) -> Operation:
         while True:
@@ -233,6 +237,7 @@ class KeyClient(Writer):
                     Compare(Range.key(key), "mod_revision", "==", self._mod_revisions.get(key, 0)),
                     Compare(Range.key(key), "version", rng.choice(("<", ">")), 2),
                     Compare(Range.key(key), "value", ">", "3"),
+                    Compare(Range.key(rng.choice((*COUNTERS, key))), "value", rng.choice(("<", ">")), 950),
                     Compare(rng.choice(RANGES), "create_revision", "<", self._past()),
                 )
             )
@@ -314,7 +319,7 @@ class Session(Writer):
             if self.cluster.stopping:
                 return
             if self.rng.random() < 0.3:
-                await self.call(Put(self.rng.choice(KEYS), self.value(), lease))
+                await self.call(Put(self.rng.choice((self.rng.choice(KEYS), MARKER)), self.value(), lease))
                 await self.pause(0.3)
             elif not await self._use_lock(Lock(self.rng.choice(LOCKS), lease)):
                 await self.call(Revoke(lease), attempts=2)

@@ -33,8 +33,7 @@ from cluster.commands.output import escaped, print_text
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import BadRequest, Lock, LockLost, NotFound, SyncClient
 from raftkv.client.coordination import KEY_DELETED, LEASE_GONE
-from raftkv.client.responses import Problem, transient
-from raftkv.client.waiting import on_lock_blocked
+from raftkv.client.responses import transient
 from raftkv.client.wrappers import SyncBlock, asynchronous_of, thread_of
 
 _wait_option = click.option(
@@ -88,7 +87,7 @@ def lock(
         click.echo(f"raftkv: taking the lock {name!r}. {hint}", err=True)
     claim = asynchronous_of(client).lock(name, ttl_s=ttl_s, wait_s=wait_s)
     supervisor = CommandSupervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
-    with _signals_while_waiting(command, is_service=retry_forever), on_lock_blocked.calling(_report_blocker):
+    with _signals_while_waiting(command, is_service=retry_forever):
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
@@ -133,7 +132,7 @@ def elect(
         return
     claim = asynchronous_of(client).election(name, value, ttl_s=ttl_s, wait_s=wait_s)
     supervisor = CommandSupervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
-    with _signals_while_waiting(command, is_service=True), on_lock_blocked.calling(_report_blocker):
+    with _signals_while_waiting(command, is_service=True):
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
@@ -155,11 +154,6 @@ def _signals_while_waiting(command: tuple[str, ...], *, is_service: bool) -> Ite
             if command:  # Otherwise Ctrl-C is the normal way to end, and the calling script continues.
                 pass_on_ctrl_c()
             raise
-
-
-def _report_blocker(problem: Problem) -> None:
-    with suppress(OSError):  # A closed stderr must not end the wait.
-        click.echo(escaped(f"raftkv: still waiting: {problem.detail}"), err=True)
 
 
 def _hold(

@@ -5,14 +5,13 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from raftkv.api.pipeline import time_slices
 from raftkv.api.pipeline.authorization import permit, permit_lease, permit_renewal
 from raftkv.api.pipeline.reader import View
 from raftkv.api.pipeline.reads import leader_read
 from raftkv.api.pipeline.request import Request
 from raftkv.api.pipeline.writes import write
 from raftkv.errors import LockHeld
-from raftkv.kv.operations import EndLease, Fenced, GrantLease, GrantOwnedLease, Put
+from raftkv.kv.operations import EndLease, GrantLease, GrantOwnedLease, Put
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.prefixes import prefix_end
 from raftkv.service.locks import Acquired, LockRequest, WaitingClient, acquire
@@ -52,14 +51,6 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
     return result
 
 
-async def schedule_lock_scan(request: Request, prefix: bytes) -> None:
-    """Waits for a time slice if scanning the keys under a lock's prefix is expensive, and charges the caller
-    for that scan."""
-    # Scanning the lock's keys costs as much as checking a write that is conditional on that lock.
-    fenced_write = Fenced(lock=prefix, token=0, command=Put(prefix, b""))  # only measured, never proposed
-    time_slices.charge(request, keys=await time_slices.take_for_range(request, fenced_write))
-
-
 async def acquire_lock(request: Request, lock: View, wanted: LockRequest) -> Acquired:
     """Authorizes the write of the caller's lock key, and returns once it holds the lock. Waiting reads the
     other contenders' keys, so `lock` must be the authorized view (`reader.py`) of their prefix. Raises like
@@ -67,7 +58,6 @@ async def acquire_lock(request: Request, lock: View, wanted: LockRequest) -> Acq
     if (lock.start, lock.end) != (wanted.prefix, prefix_end(wanted.prefix)):
         raise ValueError("the view belongs to another lock")
     permit(request, Put(wanted.key, wanted.value))
-    await schedule_lock_scan(request, wanted.prefix)
     permit_renewal(request, (wanted.lease,))
     client = WaitingClient(
         is_gone=request.body.abandoned,

@@ -47,7 +47,7 @@ from raftkv.kv.usage import leased_in
 from raftkv.model import Item
 from raftkv.service import lock_queue
 from raftkv.service.lock_list import LockSearch
-from raftkv.service.lock_queue import Holders, QueueEntry
+from raftkv.service.lock_queue import Holders
 from raftkv.service.queue_waiters import Worker
 from raftkv.service.reads import past, scans
 from raftkv.service.reads.scans import Fold, Selection
@@ -351,7 +351,7 @@ class RangeView(View):
 
 
 class PrefixView(RangeView):
-    """The keys with the prefix `start`, which may be those of a lock (`service/lock_queue.py`)."""
+    """The keys with the prefix `start`, which may be those of a lock (`kv/claims.py`)."""
 
     _holders: Holders | None = None
 
@@ -371,14 +371,14 @@ class PrefixView(RangeView):
         return 0 if current is None else left_ms(lease_of(current))
 
     def locks(self) -> LockSearch:
-        return LockSearch(self.machine.items, self.start, partial(time_slices.take_for_scan, self._request))
+        return LockSearch(self.machine, self.start, partial(time_slices.take_for_scan, self._request))
 
-    def claims(self) -> list[QueueEntry]:
+    def claims(self) -> list[Item]:
         return lock_queue.claims(self.machine, self.start)
 
-    def holder(self) -> QueueEntry | None:
+    def holder(self) -> Item | None:
         self.recheck()
-        return self._request.service.lock_queues.claim(self.start)
+        return lock_queue.claim(self.machine, self.start)
 
     def next_holders(self) -> tuple[list[tuple[int, Item]], int]:
         """Returns the lock's next holders with their revisions, and the revision after which the next call
@@ -392,8 +392,8 @@ class LockView(View):
 
     def claim(self, token: int) -> Item | None:
         self.recheck()
-        claim = self._request.service.lock_queues.claim(self.start, token)
-        return None if claim is None else replace(claim.item, value=b"", reference=None)
+        claim = lock_queue.claim(self.machine, self.start, token)
+        return None if claim is None else replace(claim, value=b"", reference=None)
 
     async def was_released(self, token: int) -> bool:
         return await lock_queue.was_released(self.machine, self.start, token)

@@ -17,11 +17,9 @@ from raftkv.api.pipeline.request import Request
 from raftkv.api.wire.conditions import WriteConditions
 from raftkv.api.wire.headers import parse_acknowledged, parse_idempotency_key
 from raftkv.api.wire.problems import rejection
-from raftkv.errors import BadRequest, LockLost, NotReady
-from raftkv.kv.leases import LOCK_KEYS_MAX
+from raftkv.errors import BadRequest, NotReady
 from raftkv.kv.operations import Command, Condition, Fenced, Idempotency, KeyWrites, Put
 from raftkv.kv.operations.values import PutReference
-from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
 from raftkv.levels import LEVEL_MIN, RELEASE_OF_LEVEL
 from raftkv.model import Applied, Result
@@ -184,26 +182,11 @@ def result_of(request: Request, applied: Applied, *, first: bool = True) -> Resu
     result = applied.result
     error = rejection(result, is_replayed=applied.replayed) if result.failed else None
     if error is not None:
-        if isinstance(error, LockLost) and not error.token:
-            _explain_unknown_holder(request, error)
         try:
             raise error
         finally:
             error = None  # It refers to this frame, and that cycle would keep the request in memory.
     return result
-
-
-def _explain_unknown_holder(request: Request, error: LockLost) -> None:
-    """The state machine reports a lock with too many keys to scan as free, although it may be held."""
-    if (fence := fence_of(request)) is None:
-        return
-    prefix, _ = fence
-    if request.service.machine.items.count_within(prefix, prefix_end(prefix)) > LOCK_KEYS_MAX:
-        error.cause = "too_many_keys"
-        error.args = (
-            f"nothing was written: the fencing token cannot be checked, because more than {LOCK_KEYS_MAX:,} "
-            "keys are under the lock's name; use a lock name with fewer keys below it",
-        )
 
 
 def fenced(request: Request, command: Command) -> Command:

@@ -232,9 +232,8 @@ class Problem(msgspec.Struct, omit_defaults=True):
     the outcome holds for every attempt with the same Idempotency-Key. `current` is the key's mod_revision, or
     0 if it does not exist. `oldest_revision` is the oldest that can still be read. `token` is the fencing
     token of the lock's holder, or 0 if it is free, and `holder` is the holder's value. `quota` names the
-    quota that the request would have exceeded. `cause` refines `code`: it is `blocked_by_key` if an unrelated
-    key blocks a lock, `too_many_keys` if a lock has too many keys to find its holder, `response_too_large` if
-    a transaction would return too much data, `value_unreadable` if the backup store serves other values,
+    quota that the request would have exceeded. `cause` refines `code`: it is `response_too_large` if a
+    transaction would return too much data, `value_unreadable` if the backup store serves other values,
     `idempotency_full` if there is no space for another idempotency key, `no_quorum` if too many voters are
     silent to elect a leader, and `upgrade_required` if a member is too old for the request.
     """
@@ -385,11 +384,9 @@ def _rejection(result: Result) -> RaftkvError | None:
             )
         case IdempotencyExpired(lowest=lowest):
             return IdempotencyKeyExpired(
-                "an idempotency key of the form NAME/NUMBER counts as a sequence, of which only the "
-                f"highest {WINDOW:,} numbers are kept. If your numbers are not a sequence, write "
-                "NAME-NUMBER or add idempotency_ttl. If this is a retry, the request may have been applied "
-                "long ago, so read before writing again. The lowest number that is still accepted for this "
-                f"name is {lowest}"
+                f"only the highest {WINDOW:,} numbers of this sequence of idempotency keys are kept, and the "
+                f"lowest is now {lowest}. The request may have been applied long ago, so read before writing "
+                "again"
             )
         case NotInHistory(revision=revision, oldest=oldest, newest=newest):
             if revision > newest:

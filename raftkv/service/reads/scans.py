@@ -304,11 +304,12 @@ async def read_transaction(machine: Machine, command: Command) -> Applied:
 
 
 def copy_of_items(machine: Machine) -> Machine:
-    """Returns a machine for another thread that has the same items, but no history and no leases."""
+    """Returns a machine for another thread that has the same items and claims, but no history or leases."""
     copy = Machine()
     copy.revision = machine.revision
     copy.open_history.raise_level(machine.level, log_time_ms=0)
     copy.items.copy_from(machine.items)
+    copy.claims.copy_from(machine.claims)
     return copy
 
 

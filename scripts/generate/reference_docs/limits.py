@@ -27,6 +27,7 @@ from raftkv.config.limits import (
 from raftkv.kv import glob, idempotency, leases, long_lived, queue_allowance, quotas, tokens
 from raftkv.kv.history import summaries
 from raftkv.objects.replica import QUEUED_CALLS_MAX
+from raftkv.service import lock_queue
 from raftkv.service.reads.scans import EXAMINED_KEYS_MAX
 from raftkv.system.durations import format_duration
 
@@ -158,7 +159,7 @@ SECTIONS = {
                 "Total number of leases and keys with their own TTL, excluding reserved capacity.",
                 leases.LEASES_MAX,
             ),
-            ("Number of keys under a lock or election name.", leases.LOCK_KEYS_MAX),
+            ("Number of clients that a request for one lock can show.", lock_queue.READ_CLAIMS_MAX),
         ],
         "When the lease limit is reached, teams with fewer than 100,000 keys share a reserve of 100,000 "
         "additional leases. A further 100,000 are reserved for locks and explicitly created leases. For "
@@ -174,16 +175,16 @@ SECTIONS = {
         ],
         "Unless `idempotency_ttl` is set, an "
         "[idempotency key](../guide/http-api.md#idempotency-keys-and-safe-retries) "
-        "of the form `NAME/NUMBER` is treated as part of a *sequence* if `NAME` consists of up to 64 "
-        "letters, digits, hyphens and underscores. The Python client generates keys "
+        "of the form `NAME/NUMBER` is part of a *sequence* if `NAME` is 16 lowercase hexadecimal digits, "
+        "optionally followed by a hyphen and a number. The Python client generates keys "
         f"in this form. A sequence expires {idempotency.KEEP_MS // 60_000} to "
         f"{2 * idempotency.KEEP_MS // 60_000} minutes after its last write. Delete requests may exceed "
         "the memory limit for short-lived keys by 50%.\n\n"
-        "Only the most recent numbers of a sequence are retained. For example, after `order/5000` has "
-        "been used, `order/17` is rejected with 422 `idempotency_expired`.\n\n"
+        "Only the most recent numbers of a sequence are retained, and an older one is rejected with 422 "
+        "`idempotency_expired`.\n\n"
         "Clients that use sequence numbers can acknowledge responses, which allows the cluster to discard "
-        "them early. For example, sending `Raftkv-Acknowledged: 17` with `Idempotency-Key: worker/18` "
-        "indicates that `worker/1` through `worker/17` will not be retried. If a delayed duplicate "
+        "them early. For example, sending `Raftkv-Acknowledged: 17` with `Idempotency-Key: NAME/18` "
+        "indicates that `NAME/1` through `NAME/17` will not be retried. If a delayed duplicate "
         "arrives later, it is rejected with 422 `idempotency_expired`. An acknowledgment does not cancel "
         "a request: one that has never been applied can still arrive and be applied once. The Python "
         "client sends these acknowledgments automatically. Each write acknowledges the responses before "

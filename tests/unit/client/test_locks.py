@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from functools import partial
 from random import Random
@@ -145,20 +144,6 @@ async def test_a_waiter_gives_up_on_a_proxy_without_nodes(page, wait_s, other_an
     with pytest.raises(ClientError):
         await client.lock("a", wait_s=wait_s).__aenter__()
     assert ends_at <= now_s() < ends_at + 1
-
-
-@pytest.mark.parametrize("other_waiters", [0, 1000], ids=["short polls", "long polls"])
-@pytest.mark.parametrize(
-    ("fields", "warnings"),
-    [({"cause": "blocked_by_key"}, 1), ({"detail": "the lock is blocked by a key"}, 0), ({}, 0)],
-)
-@in_virtual_time
-async def test_only_an_unrelated_key_is_logged_and_only_once(fields, warnings, other_waiters, caplog) -> None:
-    refused = Response(409, HELD.headers, json.dumps({"code": "lock_held", **fields}).encode())
-    client = Cluster(grants=(HELD, refused, refused)).client
-    client._lock_waiters = other_waiters
-    async with client.lock("a"):
-        assert caplog.text.count("lock_blocked name='a'") == warnings
 
 
 @pytest.mark.parametrize("seed", seeds(40))

@@ -111,7 +111,7 @@ def test_an_operation_asks_for_exactly_the_permissions_that_it_needs(command, ex
         (EndLease(LEASE + 1), 0, 0),
         (AbandonLock(b"b0", LEASE, b"", revokes=True), 2, 0),
         (AbandonLock(b"b0", LEASE, b"", revokes=False), 0, 0),
-        (Fenced(b"a", 1, EndLease(LEASE)), 5 + 2, 0),
+        (Fenced(b"a", 1, EndLease(LEASE)), 2, 0),
         (WithValues(EndLease(LEASE), ()), 2, 0),
         (Transaction((), (), ()), 0, 0),
         (ranges(*[DeleteRange(b"a", b"b", 3)] * 2, failure=(DeleteRange(b"a", b"b", 4),)), 1 + 6, 2 + 6),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkv.kv import record
+from raftkv.kv.claims import prefix_of
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Adopt,
@@ -54,5 +55,8 @@ def assert_totals(machine: Machine) -> None:
         assert account.used == Usage(len(sizes), sum(sizes))
     attached = [(lease.id, key) for lease in machine.leases for key in machine.leases.keys_of(lease.id)]
     assert attached == sorted((item.lease, item.key) for item in items if item.lease)
+    claims = [item for item in items if item.lease and item.key.endswith(b"/%x" % item.lease)]
+    by_lock = sorted((prefix_of(item.key), item.create_revision, item.key) for item in claims)
+    assert machine.claims._rows.read(b"", None, ALL_KEYS).values == [key for *_, key in by_lock]
     assert machine.objects.live_bytes == sum(item.size for item in items if item.reference)
     assert machine.objects.large_count == sum(item.reference.large for item in items if item.reference)

@@ -101,7 +101,7 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
     if claim is None:
         raise EtcdError(ELECTION_NO_LEADER)
     claim_header = header(request.service)  # The revision may move on while an offloaded value is fetched.
-    item = await request.service.resolver.items(claim.item, request.deadline)
+    item = await request.service.resolver.items(claim, request.deadline)
     claims.recheck()
     return pb.LeaderResponse(header=claim_header, kv=key_value(item))
 

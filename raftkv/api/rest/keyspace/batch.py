@@ -25,7 +25,6 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from raftkv.api.pipeline import time_slices
 from raftkv.api.pipeline.authorization import audit_denial, audit_operation, check_auditable, permit
 from raftkv.api.pipeline.reader import Reader
 from raftkv.api.pipeline.request import Request, Streamed, check_media_type
@@ -39,7 +38,7 @@ from raftkv.api.wire.responses import JSON, NDJSON, Response, encode_json, envel
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.kv import record
-from raftkv.kv.operations import Command, Fenced, Get
+from raftkv.kv.operations import Command, Get
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.service.consensus import WriteOutcome
@@ -162,11 +161,6 @@ class BatchRunner:
                 self._write_and_clear(together)
                 self._write([line], pipelined=False)
                 await self._window.wait_for_responses()
-            elif isinstance(line.operation, Fenced) and time_slices.many_range_keys(
-                self._request, line.operation
-            ):
-                self._write_and_clear(together)
-                await self._scheduled_write(line, line.operation)
             else:
                 together.append(line)
         self._write_and_clear(together)
@@ -176,19 +170,6 @@ class BatchRunner:
     def _write_and_clear(self, lines: list[Line]) -> None:
         self._write(lines.copy())
         lines.clear()
-
-    async def _scheduled_write(self, line: Line, operation: Fenced) -> None:
-        """Writes a line whose lock has many keys. Every node scans them all, so it waits for a time slice."""
-        request = self._request
-        try:
-            keys = await time_slices.take_for_range(request, operation)
-        except RaftkvError as error:
-            audit_denial(request, error)
-            self._window.add_response(_error_line(request, error))
-            return
-        time_slices.charge(request, keys=keys)
-        self._write([line])
-        await self._window.wait_for_responses()
 
     def _admit(self, line: Line | RaftkvError, number: int) -> Line | RaftkvError:
         """Counts the line against the caller's rate limit, and authorizes it. Returns it with the batch's

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.pipeline.authorization import permit
-from raftkv.api.pipeline.leases import acquire_lock, schedule_lock_scan
+from raftkv.api.pipeline.leases import acquire_lock
 from raftkv.api.pipeline.parameters import LIMIT
 from raftkv.api.pipeline.reader import LockView, Reader
 from raftkv.api.pipeline.reads import linearizable_read, name_cluster, read_barrier
@@ -149,7 +149,7 @@ async def get_lock(request: Request) -> Response:
     lock = Reader(request).prefix(_lock_prefix(request))
     await no_body(request)
     await read_barrier(request)
-    queue = [claim.item for claim in lock.claims()]
+    queue = lock.claims()
     if sum(entry.size for entry in queue if entry.reference is not None) > request.service.list_bytes_max:
         raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
     resolved = await request.service.resolver.items(queue, request.deadline)
@@ -171,31 +171,26 @@ async def list_locks(request: Request) -> Response:
     search = keys.locks()
     page = schemas.LockPage(revision=revision, locks=[], next_cursor=None)
     size = 0
-    for prefix in await search.prefixes(start, limit + 1):
+    async for prefix, first, claims in search.locks(start, 1 + LISTED_WAITERS_MAX):
         if len(page["locks"]) == limit or size >= request.service.list_bytes_max:
             page["next_cursor"] = listed.cursor(prefix)
             break
-        queue = await search.queue(prefix, 1 + LISTED_WAITERS_MAX)
-        holder, *waiting = shown = await _listed_claims(request, queue.first)
+        holder, *waiting = shown = await _listed_claims(request, first)
         size += len(prefix) + sum(CLAIM_BYTES + len(claim["value"] or "") for claim in shown)
-        lock = {**key_fields(prefix[:-1], "name"), **holder, "waiting": waiting, "waiters": queue.claims - 1}
+        lock = {**key_fields(prefix[:-1], "name"), **holder, "waiting": waiting, "waiters": claims - 1}
         page["locks"].append(cast(schemas.ListedLock, lock))
     request.recheck_rights()
     name_cluster(request)
     return json_response(200, page)
 
 
-async def _listed_claims(request: Request, pairs: list[tuple[bytes, record.Record]]) -> list[schemas.Claim]:
-    small = [
-        record.item(key, data) for key, data in pairs if record.value_length(data) <= LISTED_VALUE_BYTES_MAX
-    ]
+async def _listed_claims(request: Request, claims: list[Item]) -> list[schemas.Claim]:
+    small = [claim for claim in claims if claim.size <= LISTED_VALUE_BYTES_MAX]
     resolved = await request.service.resolver.items(small, request.deadline)
     values = {item.key: item.value.decode(errors="replace") for item in resolved}
     return [
-        schemas.Claim(
-            token=record.create_revision(data), value=values.get(key), lease=f"{record.lease(data):x}"
-        )
-        for key, data in pairs
+        schemas.Claim(token=claim.create_revision, value=values.get(claim.key), lease=f"{claim.lease:x}")
+        for claim in claims
     ]
 
 
@@ -209,7 +204,6 @@ async def release_lock(request: Request) -> Response:
     await no_body(request)
     request.check_writable()
     await linearizable_read(request)
-    await schedule_lock_scan(request, prefix)
     claim = lock.claim(token)
     if claim is not None:
         permit(request, Put(claim.key, b""))

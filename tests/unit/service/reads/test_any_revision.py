@@ -22,6 +22,7 @@ from raftkv.kv.operations import (
     Put,
     Transaction,
 )
+from raftkv.levels import WITH_OWN_CLAIMS
 from raftkv.service import lock_list, lock_queue
 from raftkv.service.reads import past, scans
 from tests.unit.kv.logs import shrink_steps
@@ -36,7 +37,7 @@ CASES = 60
 class Store:
     def __init__(self) -> None:
         self.machine, self.rng, self.states = Machine(), Random(1), {}
-        self.apply(BeginTerm(10_000, 1 << 30, 1 << 30, 0))
+        self.apply(BeginTerm(10_000, 1 << 30, 1 << 30, 0, cluster_level=WITH_OWN_CLAIMS))
         for lease in LEASES:
             self.apply(GrantLease(1_000, lease))
         for number in range(60):
@@ -68,7 +69,7 @@ class Store:
         return [item for item in items if start <= item.key and (end is None or item.key < end)]
 
     def claims(self, revision: int, lock: bytes) -> list:
-        claims = [item for item in self.states[revision] if item.lease and item.key.startswith(lock)]
+        claims = [item for item in self.states[revision] if item.key == b"%b%x" % (lock, item.lease)]
         return sorted(claims, key=attrgetter("create_revision"))
 
 
@@ -81,7 +82,7 @@ def store(monkeypatch) -> Store:
         (past, "STEPS_AT_ONCE"),
         (lock_queue, "STEPS_AT_ONCE"),
         (lock_queue, "HOLDERS_AT_ONCE"),
-        (lock_list, "KEYS_AT_ONCE"),
+        (lock_list, "CLAIMS_AT_ONCE"),
     ):
         monkeypatch.setattr(module, name, 2)
     return Store()
@@ -178,20 +179,12 @@ async def test_the_latest_changes_lie_strictly_between_their_bounds(store: Store
 
 async def test_a_search_finds_the_locks_and_queues_of_one_revision(store: Store) -> None:
     for start, limit in product((b"", b"a/", b"a/\0", b"a/b/"), (1, 2, 9)):
-        revision, search = (
-            store.machine.revision,
-            lock_list.LockSearch(store.machine.items, b"", store.write_meanwhile),
-        )
-        named = {item.key[:-1] for item in store.items(None) if item.key.endswith(b"/%x" % item.lease)}
-        assert (
-            await search.prefixes(start, limit)
-            == [lock for lock in LOCKS if lock in named and lock >= start][:limit]
-        )
-        queue, claims = await search.queue(b"a/", limit), store.claims(revision, b"a/")
-        assert ([key for key, _ in queue.first], queue.claims) == (
-            [each.key for each in claims[:limit]],
-            len(claims),
-        )
+        revision = store.machine.revision
+        search = lock_list.LockSearch(store.machine, b"", store.write_meanwhile)
+        queues = [(lock, store.claims(revision, lock)) for lock in LOCKS if lock >= start]
+        assert [(lock.prefix, {*lock.first}, lock.claims) async for lock in search.locks(start, limit)] == [
+            (lock, {*claims[:limit]}, len(claims)) for lock, claims in queues if claims
+        ]
 
 
 @pytest.mark.parametrize("lock", [b"a/", b"b/"])
