@@ -201,8 +201,8 @@ class ExportFile:
             "csv": partial(csv_file.write, delimiter="\t" if ".tsv" in self._name else ","),
         }
         text = writers[self.format](entries)
-        any_program_may_read = self.format_is_inferred and not self._name.endswith(("sh", ".envrc"))
-        if self.format == "env" and any_program_may_read and (keys := env_file.keys_with_escapes(entries)):
+        is_for_shell = not self.format_is_inferred or self._name.endswith((".sh", ".bash", ".zsh", ".envrc"))
+        if self.format == "env" and not is_for_shell and (keys := env_file.keys_with_escapes(entries)):
             raise FormatError(
                 f"the value of {keys[0]!r} needs shell escapes or has a carriage return, which Node.js and "
                 "other .env readers misread; pass --format env if a shell loads the file, or use --format "

@@ -367,7 +367,9 @@ class FileImport:
                 content_type = record.operation["content_type"]
                 left_ms = record.expires_in_ms
                 ttl_s = None if left_ms is None else max(left_ms, TTL_MS_MIN) / 1000
-                revision = await put_file(client, record.key, file, None, ttl_s, content_type=content_type)
+                revision = await put_file(
+                    client, record.key, file, None, ttl_s=ttl_s, content_type=content_type
+                )
                 self._undo_report(revision)
         except OSError as error:
             raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None

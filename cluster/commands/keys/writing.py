@@ -174,26 +174,20 @@ async def read_limits(client: Client) -> dict[str, int]:
     return {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}
 
 
-async def put_file(
-    client: Client,
-    key: str,
-    file: BinaryIO,
-    if_revision: int | None,
-    ttl_s: float | None = None,
-    **fields: Any,
-) -> int:
-    """Uploads a value, and returns its revision. `fields` may have a `content_type` and a `lease`.
+async def put_file(client: Client, key: str, file: BinaryIO, if_revision: int | None, **fields: Any) -> int:
+    """Uploads a value, and returns its revision. `fields` may have `content_type`, `lease` and `ttl_s`.
 
     Without tiered storage, a transaction accepts somewhat larger values than a put, as the etcd API does."""
     try:
         with upload_progress(file) as source:
-            return (await client.put(key, source, if_revision=if_revision, ttl_s=ttl_s, **fields)).revision
+            return (await client.put(key, source, if_revision=if_revision, **fields)).revision
     except BadRequest as error:
         if error.problem.code != "value_too_large" or file.seek(0, os.SEEK_END) > ETCD_VALUE_BYTES_MAX:
             raise
     file.seek(0)
     compare = [] if if_revision is None else [has_revision(key, if_revision)]
-    fields |= {} if ttl_s is None else {"ttl": ttl_s}
+    if ttl_s := fields.pop("ttl_s", None):
+        fields["ttl"] = ttl_s
     result = await client.txn(compare, [{"put": {"key": key, "value": file.read(), **fields}}])
     if not result.succeeded:
         detail = f"{key!r} was written concurrently"
