@@ -76,7 +76,7 @@ def test_deleted_prefix_is_found_and_restored_by_the_suggested_command(
     assert [(change["change"], change["key"]) for change in changes] == [("deleted", key) for key in before]
 
     (command,) = (line for line in listing.stdout.splitlines() if line.startswith("  raftkv "))
-    result = raftkv(nodes, *shlex.split(command)[1:], "-o", "json")
+    result = raftkv(nodes, *shlex.split(command)[1:], "--yes", "-o", "json")
     assert (result.returncode, json.loads(result.stdout)["written"]) == (0, KEYS - 1), result.stderr
     assert values(client, "app/") == before | {"app/007": b"written since"}
 

@@ -33,8 +33,8 @@ CORRECTED: dict[str, list[str]] = {
     "operations": [],
     "without a quorum": [],
     "limits": [],
-    "commands": [],
-    "library": [],
+    "commands": [r"^backup export .* > stdout > length > "],  # An export ends with its checksum.
+    "library": [r"^c\.export_lines\(.* > returns > 0 > "],  # Its first line announces that.
 }
 # What the workload does not reach, and why. The tests below require everything else of the latest release.
 UNREACHED_ROUTES = {
