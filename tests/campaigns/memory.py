@@ -39,7 +39,7 @@ NAMES = ("n1", "n2", "n3")
 REQUEST_BYTES = 500_000  # Smaller values are sent in batches of about this size.
 BATCH_LINES_MAX = 1_000
 CLIENTS = 6
-RETRY_S = 0.2
+RETRY_S = 0.5
 PATIENCE_S = 120.0  # how long one write may be rejected, and how long it may wait for its response
 # A healthy cluster holds at least this share of one node's memory in large values, or in their keys and
 # bookkeeping. The sizing guide promises less.

@@ -442,7 +442,10 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "leader-overfills-followers",
         "a leader checks only its own memory",
-        (Edit(capacity.Capacity, "read_voter", "VoterMemory(smallest_voter)", "VoterMemory(None)"),),
+        (
+            Edit(capacity.Capacity, "read_voter", "VoterMemory(smallest_voter)", "VoterMemory(None)"),
+            Edit(monitor.HealthMonitor, "exhausted_voters", "if each.limits_memory", "if False"),
+        ),
         exposed_by=plot("small_memory"),
     ),
     Mutant(
