@@ -115,10 +115,10 @@ def test_a_key_is_renamed_only_if_neither_name_changes_meanwhile(client, page):
 
 
 def test_work_beyond_one_transaction_gets_a_command_that_does_it(cluster, team, client, page):
-    def run_shown_command() -> None:
+    def run_shown_command(*options: str) -> None:
         words = suggestion(page.locator("dialog code").inner_text())
         with ThreadPoolExecutor() as pool:  # Playwright occupies this thread's event loop.
-            assert pool.submit(cluster.run, *words, team=team).result().returncode == 0
+            assert pool.submit(cluster.run, *words, *options, team=team).result().returncode == 0
         press(page, "Done")
 
     count = LIMITS["transaction_operations_max"] - 1 - len(VALUES)
@@ -130,7 +130,7 @@ def test_work_beyond_one_transaction_gets_a_command_that_does_it(cluster, team, 
     press(page, "Delete folder…")
     press(page, "Delete")
     press(page, "Undo")
-    run_shown_command()
+    run_shown_command("--yes")
     press(page, "Rename…")
     enter(page, "t/it's\t$x", "too large for one transaction")
     run_shown_command()

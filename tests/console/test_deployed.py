@@ -194,6 +194,7 @@ def test_a_chosen_moment_gives_commands_that_restore_it(cluster, console, tmp_pa
         expect(page.locator(".command").first).to_contain_text(
             re.compile(r"revert --endpoints https://\S+ --dry-run")
         )
+        expect(page.locator(".timeline")).to_contain_text("Set RAFTKV_TOKEN")
         revert = page.get_by_role("group", name="Revert").locator("code").inner_text()
         words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {revert}"], text=True).splitlines()
         assert (result := run(cluster, *words[1:], "--yes")).returncode == 0, result.stderr

@@ -85,7 +85,7 @@ def test_a_conflict_can_resolve_itself_while_displayed(
     client.put("app/agreed", "mine")
     expect(page.locator(".facts")).to_contain_text("written 3 times")
     dialog.get_by_role("button", name="Take theirs").click()
-    expect(page.locator(".note")).to_have_text("")
+    expect(page.locator("key-page > .note")).to_have_text("")
     expect(value).to_have_value("mine")
 
 
@@ -111,7 +111,7 @@ def test_a_late_response_does_not_hide_a_newer_value(
     else:
         page.get_by_role("button", name="Delete…").click()
         page.get_by_role("dialog").get_by_role("button", name="Delete", exact=True).click()
-    expect(page.get_by_text("Changed at")).to_be_visible()  # reported by a watch
+    expect(page.get_by_text("Changed at" if action == "save" else "been deleted")).to_be_visible()
     client.put("app/late-response", "theirs")
     expect(value).to_have_value("theirs")
     while (
@@ -340,6 +340,34 @@ def test_many_keys_are_paged_and_searched_on_demand(
     expect(rows).to_have_count(401)
     page.get_by_role("searchbox").fill("1234-")
     expect(page.get_by_role("link", name="many/1234-2")).to_be_visible()
+
+
+def test_a_search_follows_a_rename(nodes: LocalCluster, client: SyncClient, open_page: OpenPage) -> None:
+    client.put("app/sought-before", "")
+    page = open_page(nodes.api_url("n1"), key="app/sought-before")
+    page.get_by_role("searchbox").fill("sought")
+    expect(page.locator(".found a")).to_have_text(["app/sought-before"])
+    page.get_by_role("button", name="Rename…").click()
+    page.get_by_role("textbox", name="New name").fill("app/sought-after")
+    page.keyboard.press("Enter")
+    expect(page.locator(".found a")).to_have_text(["app/sought-after"])
+
+
+def test_the_history_continues_within_a_revision_and_ends(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
+    client.batch(({"key": f"paged/{n}", "value": ""} for n in range(60)), lambda result: None)
+    client.delete_prefix("paged/")  # one revision
+    page = open_page(nodes.api_url("n1"), view="changes")
+    page.get_by_label("Key prefix").fill("paged/")
+    page.keyboard.press("Enter")
+    more = page.get_by_role("button", name="Show more")
+    for rows in (50, 100):
+        expect(page.locator("summary")).to_have_count(rows)
+        more.click()
+    expect(page.locator("summary")).to_have_count(120)
+    expect(more).to_be_hidden()
+    assert len(set(page.locator("summary").all_inner_texts())) == 120
 
 
 def test_a_slow_refresh_does_not_undo_show_more(

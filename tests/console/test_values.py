@@ -81,11 +81,16 @@ def test_the_yaml_check_agrees_with_pyyaml(nodes, open_page):
 
 def test_an_image_is_uploaded_previewed_and_downloaded_unchanged(nodes, client, open_page):
     page = open_page(nodes.api_url("n1"), key="app/logo.png")
-    for content in (bytes((1 << 20) + 1), png(30, 20)):
+
+    def upload(content):
         with page.expect_file_chooser() as chooser:
             choose_from_menu(page, "Upload…")
         chooser.value.set_files({"name": "logo.png", "mimeType": "image/png", "buffer": content})
-        expect(page.get_by_text("the maximum value size is 1 MiB")).to_be_visible()
+
+    upload(bytes((1 << 20) + 1))
+    expect(page.get_by_text("the maximum value size is 1 MiB")).to_be_visible()
+    page.keyboard.press("Escape")
+    upload(content := png(30, 20))
     page.get_by_role("dialog").get_by_role("button", name="Save", exact=True).click()
     expect(page.get_by_text("Saved as revision")).to_be_visible()
     expect(page.get_by_text("30 × 20 pixels")).to_be_visible()

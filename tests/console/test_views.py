@@ -122,6 +122,37 @@ def test_the_timeline_offers_no_moment_in_a_gap(nodes: LocalCluster, open_page: 
         expect(page.locator(".timeline")).to_contain_text(text)
 
 
+def test_the_timeline_offers_its_first_second_and_what_is_newer_than_it(
+    nodes: LocalCluster, open_page: OpenPage
+) -> None:
+    status = nodes.status("n1") | {"archive": {"store": "s3://kv"}}
+    begin = {"index": 1, "revision": 1, "time": "2020-01-01T00:00:01.700Z"}
+    backup = {"cluster": "c", "pinned": {}, "damaged": {}, "lost_values": [], "lost_entries": []}
+    backup |= {"restorable": [{"from": begin, "to": begin}], "restorable_until": "2020-01-02T00:00:00Z"}
+    page = open_page(nodes.api_url("n1"), view="cluster", timezone_id="UTC")
+    page.route("**/v1/status", lambda route: route.fulfill(json=status))
+    page.route("**/v1/backups", lambda route: route.fulfill(json={"backups": [backup]}))
+    page.get_by_role("link", name="Backups").click()
+    expect(page.locator(".spans")).to_contain_text("from 2020-01-01 00:00:01")
+    page.get_by_label("Moment").fill("2020-01-01T00:00:01")
+    expect(page.locator(".timeline")).to_contain_text(f"--to-time {begin['time']}")
+    backup["restorable_until"] = "2020-01-04T00:00:00Z"
+    page.get_by_label("Moment").fill("2020-01-03T00:00")
+    expect(page.locator(".timeline")).not_to_contain_text("Reading the newest")
+    assert "--to-time 2020-01-03T00:00:00" in page.locator(".timeline").inner_text()
+
+
+def test_a_watch_on_the_api_page_can_be_stopped(nodes: LocalCluster, open_page: OpenPage) -> None:
+    page = open_page(nodes.api_url("n1"), view="reference")
+    page.locator("summary", has_text="GET/v1/watch").first.click()
+    with page.expect_response("**/v1/watch"):
+        page.get_by_role("button", name="Send").click()
+    with page.expect_event("requestfailed", lambda request: request.url.endswith("/v1/watch")):
+        page.get_by_role("button", name="Stop").click()
+    expect(page.get_by_text("Stopped.")).to_be_visible()
+    expect(page.get_by_role("button", name="Stop")).to_be_hidden()
+
+
 def show_conflict(page: Page, client: SyncClient) -> None:
     page.get_by_role("textbox", name="Value").fill("[]")
     client.put("app/limits", "{}", content_type="application/json")

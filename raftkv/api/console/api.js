@@ -102,17 +102,21 @@ async function getWithinRate(path, query, signal) {
   }
 }
 
-/** Follows the cursor until it has `limit` entries of the list `name`. Returns them, and whether there are `more`. */
-export async function readPages(path, name, query, limit, signal) {
-  const entries = [];
+/** Follows the cursor until the lists `names` have `limit` entries. Returns each list, and whether there are `more`. */
+export async function readPages(path, names, query, limit, signal) {
+  const pages = [];
   let cursor = null;
-  do {
-    const page = await read(path, { ...query, limit: limit - entries.length, cursor }, signal);
-    entries.push(...page[name]);
-    cursor = page.next_cursor;
-  } while (cursor && entries.length < limit);
-  return { entries, more: Boolean(cursor) };
+  for (let left = limit; left > 0 && (cursor || !pages.length); cursor = pages.at(-1).next_cursor) {
+    pages.push(await read(path, { ...query, limit: left, cursor }, signal));
+    for (const name of names) left -= pages.at(-1)[name].length;
+  }
+  const lists = names.map((name) => [name, pages.flatMap((page) => page[name])]);
+  return { ...Object.fromEntries(lists), more: Boolean(cursor) };
 }
+
+/** Returns the first `items` and `prefixes` of a folder. */
+export const readFolder = (query, limit, signal) =>
+  readPages('/v1/kv', ['items', 'prefixes'], { ...query, delimiter: '/' }, limit, signal);
 
 let knownLimits = null; // A failed request resets it, because the node may have restarted with other limits.
 

@@ -6,8 +6,8 @@
 import { alarmItems, causesOf } from './alarms.js';
 import { pause, read, write } from './api.js';
 import { shareAt, timeAxis } from './charts.js';
-import { command, commandLine, quoted } from './commands.js';
-import { Part, button, draw, facts, fill, make, section, table, update } from './elements.js';
+import { command, commandLine, quoted, tokenAdvice } from './commands.js';
+import { Part, button, draw, facts, fill, make, quiet, section, table, textField, update } from './elements.js';
 import { Feed, pulse } from './pulse.js';
 import { bytes, count, moment, seconds, TIME_ZONE } from './units.js';
 import { visible } from './values.js';
@@ -81,17 +81,10 @@ class BackupsView extends Part {
     this.range = make('select', { 'aria-label': 'Period', onchange: () => this.showTimeline() }, ranges);
     this.plot = draw('svg', { role: 'img', onclick: (event) => this.choose(Math.round(pointed(event) / 1000) * 1000) });
     this.time = make('input', { type: 'datetime-local', step: 1, onchange: typed });
-    this.prefixField = make('input', {
-      placeholder: 'every key',
-      spellcheck: 'false',
-      oninput: () => this.showCommands(),
-    });
+    this.prefixField = textField({ placeholder: 'every key', oninput: () => this.showCommands() });
     this.spanList = make('ul', { class: 'spans' });
-    this.commands = make(
-      'div',
-      { class: 'fields' },
-      make('p', { class: 'quiet' }, 'Select a point in time to see the commands that restore it.'),
-    );
+    const hint = quiet('Select a point in time to see the commands that restore it.');
+    this.commands = make('div', { class: 'fields' }, hint);
     const legend = Object.entries(LEGEND).map(([kind, name]) => make('span', {}, make('i', { class: kind }), name));
     const fields = make(
       'div',
@@ -230,11 +223,15 @@ class BackupsView extends Part {
   }
 
   /** Chooses a time, or the snapshot `id` of that time. */
-  choose(at, id = null) {
+  async choose(at, id = null) {
     this.chosen = { at, id };
     // Setting the field would interrupt typing in it.
     if (document.activeElement !== this.time) this.time.value = new Date(at).toLocaleString('sv').replace(' ', 'T');
     this.showTimeline();
+    if (!id && !this.spans.some(({ to }) => at <= to)) {
+      this.commands.replaceChildren(quiet('Reading the newest backups…'));
+      await (this.feed.pending ? this.feed.last : this.feed.refresh());
+    }
     this.showCommands();
     this.commands.scrollIntoView({ block: 'nearest' });
   }
@@ -242,42 +239,26 @@ class BackupsView extends Part {
   showCommands() {
     if (!this.chosen) return;
     const { at, id } = this.chosen;
-    const isOffered = id
-      ? this.snapshots.some((each) => each.id === id && !each.damage)
-      : this.spans.some(({ from, to }) => from <= at && at <= to);
-    if (!isOffered) {
-      update(this.commands, [
-        make(
-          'p',
-          { class: 'bad' },
-          `${moment(at)} can't be restored. Select a time in a restorable range, or an intact snapshot.`,
-        ),
-      ]);
+    // Times are shown and typed in whole seconds, so the second in which a span begins stands for its beginning.
+    const span = this.spans.find(({ from, to }) => from - (from % 1000) <= at && at <= to);
+    if (!(id ? this.snapshots.some((each) => each.id === id && !each.damage) : span)) {
+      const text = `${moment(at)} can't be restored. Select a time in a restorable range, or an intact snapshot.`;
+      update(this.commands, [make('p', { class: 'bad' }, text)]);
       return;
     }
-    const source = [
-      '--from',
-      this.status.archive.store,
-      '--cluster',
-      this.backup.cluster,
-      ...(id ? ['--id', id] : ['--to-time', new Date(at).toISOString()]),
-    ];
+    const point = id ? ['--id', id] : ['--to-time', new Date(Math.max(at, span.from)).toISOString()];
+    const source = ['--from', this.status.archive.store, '--cluster', this.backup.cluster, ...point];
     const revert = (...words) => commandLine('backup revert', ...words, ...source);
     const scope = this.prefixField.value ? `--prefix=${this.prefixField.value}` : '--all';
     update(this.commands, [
       command('Preview the changes first. This writes nothing.', revert('--dry-run', scope)),
-      command(
-        'Revert keys in this cluster. It asks for confirmation. Without a terminal, add --yes.',
-        revert(scope),
-      ),
+      command('Revert keys in this cluster. It asks for confirmation. Without a terminal, add --yes.', revert(scope)),
       command(
         'Restore a copy alongside this cluster',
         `raftkv backup restore --copy --data-dir restored --base-port 9400 ${source.map(quoted).join(' ')}`,
       ),
-      make(
-        'p',
-        { class: 'quiet' },
-        'Run these commands on a machine that can reach the backup store. ' +
+      quiet(
+        `Run these commands on a machine that can reach the backup store. ${tokenAdvice()}` +
           'Add any options from the nodes’ --snapshots URL, and --backup-key-file if the nodes use it.',
       ),
     ]);
@@ -316,16 +297,9 @@ function spansOf({ restorable, restorable_until: until }) {
 /** Says in words what the timeline shows. A span of one moment is a snapshot, which the table lists. */
 function spanItems(spans, { lost_entries: entries, lost_values: values, lost_end: lostEnd }) {
   const time = (at) => make('b', {}, at ? moment(at) : 'an unknown time');
+  const upTo = (revision) => revision && `, up to revision ${count(revision)}`;
   const span = ({ from, to, revision }) =>
-    make(
-      'li',
-      {},
-      'Any point in time from ',
-      time(from),
-      ' to ',
-      time(to),
-      revision && `, up to revision ${count(revision)}`,
-    );
+    make('li', {}, 'Any point in time from ', time(from), ' to ', time(to), upTo(revision));
   const losses = [
     ...entries.map(({ from, to }) => `Log entries ${from} to ${to} are lost.`),
     ...values.map(({ from, to }) => `Offloaded values for log entries ${from} to ${to ?? 'the newest'} are lost.`),

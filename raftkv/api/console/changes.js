@@ -2,14 +2,14 @@
 
 import { follow, read } from './api.js';
 import { differenceOf, newPart } from './difference.js';
-import { Part, make } from './elements.js';
+import { Part, button, make, textField } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
 import { readable, scopeNote } from './session.js';
 import { moment, bytes as size } from './units.js';
 import { bytesOf, textOf, visible } from './values.js';
 
-const INITIAL_ROWS = 50;
-const ROWS_MAX = 200; // Older rows are removed.
+const PAGE = 50;
+const ROWS_MAX = 200; // Older rows are removed, unless the user has asked for them.
 const PREVIEW_LENGTH = 120;
 
 /** Set `restores` to offer restoring old values. The list then dispatches `restore` with the item. */
@@ -17,34 +17,66 @@ class ChangeList extends Part {
   begin() {
     this.list = make('ol');
     this.extent = make('p', { class: 'quiet loading' }, 'Loading…');
-    this.replaceChildren(this.list, this.extent);
+    this.more = button('Show more', () => this.showMore(), { hidden: true });
+    this.wanted = PAGE;
+    this.replaceChildren(this.list, make('div', { class: 'tools' }, this.extent, this.more));
+  }
+
+  get latest() {
+    return this.list.firstChild?.change;
   }
 
   /** Shows the latest changes of a range, and returns the revision at which they were read. */
   async load(range) {
-    const page = await read('/v1/history', { ...range, previous: true, limit: INITIAL_ROWS });
+    this.range = range;
+    const page = await this.read(this.wanted);
     this.showsKeys = range.key == null;
-    const shown = new Map(Array.from(this.list.children, (row) => [row.changeId, row])); // They may be open.
+    const shown = new Map(Array.from(this.list.children, (row) => [idOf(row.change), row])); // They may be open.
     this.list.replaceChildren(...page.changes.map((each) => shown.get(idOf(each)) ?? this.row(each, each.time)));
     this.extent.classList.remove('loading');
-    this.oldest = page.oldest_revision;
-    this.showExtent();
+    this.showPage(page, this.wanted);
     return page.revision;
+  }
+
+  read(limit, before = null) {
+    return read('/v1/history', { ...this.range, previous: true, limit, before });
+  }
+
+  /** The last row's revision may have further changes, so it is read again. */
+  async showMore() {
+    const last = this.list.lastChild;
+    const { revision } = last.change;
+    const rows = [...this.list.children].filter(({ change }) => change.revision === revision);
+    const shown = new Set(rows.map(({ change }) => idOf(change)));
+    let page = await this.read(shown.size + PAGE, revision + 1);
+    if (page.changes.every((each) => shown.has(idOf(each)))) page = await this.read(shown.size + PAGE, revision);
+    if (last !== this.list.lastChild) return;
+    this.list.append(...page.changes.filter((each) => !shown.has(idOf(each))).map((each) => this.row(each, each.time)));
+    this.wanted = Math.max(PAGE, this.list.childElementCount);
+    this.showPage(page, shown.size + PAGE);
+  }
+
+  /** A short page may have reached one of the node's limits, so only another request shows that it is the last. */
+  async showPage({ changes, oldest_revision: oldest }, limit) {
+    this.oldest = oldest;
+    this.showExtent();
+    const isLast = async () => (await this.read(1, changes.at(-1).revision).catch(() => null))?.changes.length === 0;
+    this.more.hidden = changes.length === 0 || (changes.length < limit && (await isLast()));
   }
 
   /** Adds the changes of one revision. */
   add(revision, changes) {
-    const latest = changes.slice(-ROWS_MAX); // One deletion can have 10,000 changes.
+    const rowsMax = Math.max(ROWS_MAX, this.wanted);
+    if (this.list.childElementCount + changes.length > rowsMax) this.more.hidden = false;
+    const latest = changes.slice(-rowsMax); // One deletion can have 10,000 changes.
     this.list.prepend(...latest.map((change) => this.row({ revision, ...change }, new Date())).reverse());
-    while (this.list.childElementCount > ROWS_MAX) this.list.lastChild.remove();
+    while (this.list.childElementCount > rowsMax) this.list.lastChild.remove();
     this.showExtent();
   }
 
   showExtent() {
     const rows = this.list.childElementCount;
-    const shown = rows
-      ? `The latest ${rows === 1 ? 'change' : `${rows} changes`}.`
-      : 'No changes in the revision history.';
+    const shown = ['No changes in the revision history.', 'The latest change.'][rows] ?? `The latest ${rows} changes.`;
     this.extent.textContent =
       this.oldest > 1 ? `${shown} Changes up to revision ${this.oldest} have been compacted.` : shown;
   }
@@ -64,24 +96,19 @@ class ChangeList extends Part {
     );
     const row = make('details', {}, summary);
     row.addEventListener('toggle', () => row.append(...this.details(change)), { once: true });
-    return Object.assign(make('li', {}, row), { changeId: idOf(change) });
+    return Object.assign(make('li', {}, row), { change });
   }
 
   details(change) {
     const isPut = change.type === 'put';
     const { previous } = change;
     const restorable = isPut ? change : previous;
+    const label = isPut ? 'Restore this value…' : 'Restore the deleted value…';
     const restore = () => this.dispatchEvent(new CustomEvent('restore', { detail: restorable }));
     return [
       differenceOf(previous ? bytesOf(previous) : null, isPut ? bytesOf(change) : null),
       this.showsKeys ? make('a', { href: addressOf(change.key) }, 'Open this key') : '',
-      this.restores && restorable && !restorable.sha256
-        ? make(
-            'button',
-            { type: 'button', onclick: restore },
-            isPut ? 'Restore this value…' : 'Restore the deleted value…',
-          )
-        : '',
+      this.restores && restorable && !restorable.sha256 ? button(label, restore) : '',
     ];
   }
 }
@@ -100,13 +127,7 @@ customElements.define('change-list', ChangeList);
 /** The live view of all changes. */
 class ChangesView extends Part {
   begin(signal) {
-    this.prefixField = make('input', {
-      value: readable()[0] ?? '',
-      placeholder: 'every key',
-      spellcheck: 'false',
-      autocomplete: 'off',
-      onchange: () => this.watch(),
-    });
+    this.prefixField = textField({ value: readable()[0], placeholder: 'every key', onchange: () => this.watch() });
     this.note = make('p', { class: 'freshness failed', role: 'status' });
     this.list = make('change-list');
     this.replaceChildren(

@@ -1,8 +1,8 @@
 // Commands to copy into a shell.
 
 import { ROOT, urlOf } from './api.js';
-import { choose } from './dialogs.js';
-import { make } from './elements.js';
+import { ask } from './dialogs.js';
+import { button, make, quiet } from './elements.js';
 import { toBase64 } from './names.js';
 import { pulse } from './pulse.js';
 import { session } from './session.js';
@@ -22,40 +22,38 @@ export function commandLine(name, ...words) {
   return `raftkv ${name} ${['--endpoints', endpoints, ...words].filter(Boolean).map(quoted).join(' ')}`;
 }
 
+/** The sentence that a command needs if the cluster requires a token. */
+export const tokenAdvice = () => (session.authenticated ? 'Set RAFTKV_TOKEN to a token that has access. ' : '');
+
 /** Shows a command with a button that copies it. */
 export function command(title, text) {
   const code = make('code', {}, text);
-  const copy = async ({ target }) => {
-    getSelection().selectAllChildren(code);
-    // Browsers offer the clipboard only on HTTPS and localhost.
-    const copied = await navigator.clipboard?.writeText(text).then(
-      () => true,
-      () => false,
-    );
-    target.textContent = copied || document.execCommand('copy') ? 'Copied' : 'Selected';
-  };
-  const button = make('button', { type: 'button', onclick: copy }, 'Copy');
-  return make('div', { class: 'command', role: 'group', 'aria-label': title }, make('h3', {}, title), code, button);
+  const copy = copyButton(text, () => getSelection().selectAllChildren(code));
+  return make('div', { class: 'command', role: 'group', 'aria-label': title }, make('h3', {}, title), code, copy);
 }
+
+/** Browsers offer the clipboard only on HTTPS and localhost. Elsewhere, this copies what `select` selects. */
+export const copyButton = (text, select) =>
+  button('Copy', async ({ target }) => {
+    select();
+    const [result] = await Promise.allSettled([navigator.clipboard?.writeText(text) ?? Promise.reject()]);
+    target.textContent = result.status === 'fulfilled' || document.execCommand('copy') ? 'Copied' : 'Selected';
+  });
 
 /** Offers the requests for a key. The key is in the query, because curl would resolve `..` in a path. */
 export function showCurl(key, { revision, type, lease }, writable) {
   const curl = session.authenticated ? 'curl -H "Authorization: Bearer $RAFTKV_TOKEN"' : 'curl';
   const url = (query) => quoted(urlOf('/v1/kv', { key, ...query }));
   const put = `-X PUT -H ${quoted(`Content-Type: ${type}`)} --data-binary @value ${url({ if_revision: revision, lease })}`;
-  const content = make(
-    'div',
-    { class: 'fields' },
+  const content = [
     command('Read it', `${curl} ${url()}`),
     writable && command('Update the key from the file “value”, if the key is unchanged', `${curl} ${put}`),
-    make(
-      'p',
-      { class: 'quiet' },
-      session.authenticated && 'Set RAFTKV_TOKEN to your token. ',
+    quiet(
+      tokenAdvice(),
       location.protocol === 'https:' && 'For a private CA, add --cacert FILE. ',
-      make('a', { href: '#/reference', onclick: ({ target }) => target.closest('dialog').close() }, 'The API reference'),
+      make('a', { href: '#/reference' }, 'The API reference'),
       ' lists the other options.',
     ),
-  );
-  return choose('curl commands for this key', content, [], 'Done');
+  ];
+  return ask('curl commands for this key', { content });
 }

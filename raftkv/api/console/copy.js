@@ -4,16 +4,18 @@
 // A selection is {key} or {prefix}.
 
 import { describeFailure, read, readKeys, readLimits, transact } from './api.js';
-import { command, commandLine } from './commands.js';
-import { choose, submit } from './dialogs.js';
-import { button, make } from './elements.js';
-import { addressOf, folderAddress, nameWarning, parameter, visibleKey } from './names.js';
+import { command, commandLine, tokenAdvice } from './commands.js';
+import { ask } from './dialogs.js';
+import { moveDrafts } from './drafts.js';
+import { button, make, quiet } from './elements.js';
+import { addressOf, folderAddress, nameField, parameter, visibleKey } from './names.js';
 import { may, session } from './session.js';
 import { counted } from './units.js';
 import { bytesOf, print } from './values.js';
 
 const TTL_MS_MIN = 100; // the shortest that a node accepts
 const LISTED_KEYS_MAX = 1000; // Beyond these, only the transaction's comparisons find a key that exists.
+const COMPACTED = 'These values have been compacted, but may still be in a backup.';
 
 /** The work needs more than one transaction. Nothing was written. */
 class TooLarge extends Error {}
@@ -32,58 +34,49 @@ export function copyButtons(selection) {
 export function undoDeletionButton(selection, revisions, say) {
   const keys = selection.prefix ? ['--prefix', selection.prefix] : operands(selection.key);
   const revert = (group, ...options) => commandLine(`${group} revert`, '--only-missing', ...options, ...keys);
+  const before = `${revisions[0] - 1}`;
   const undo = button('Undo', async () => {
-    undo.disabled = true;
+    const showCommand = (...words) => undo.isConnected && ask('Undo', commandInstead(...words));
+    Object.assign(undo, { disabled: true, textContent: 'Undoing…' });
     try {
       say(...(await restore(selection, revisions)));
     } catch (problem) {
       if (problem instanceof TooLarge) showCommand(revert('kv', '--undo', revisions.join(',')));
-      else if (problem.code === 'compacted')
-        showCommand(
-          revert('backup', '--to-revision', `${revisions[0] - 1}`),
-          'These values have been compacted, but may still be in a backup.',
-        );
+      else if (problem.code === 'compacted') showCommand(revert('backup', '--to-revision', before), COMPACTED);
       else say(describeFailure(problem, 'restored'), 'bad', undo);
     }
-    undo.disabled = false;
+    Object.assign(undo, { disabled: false, textContent: 'Undo' });
   });
   return undo;
 }
 
-async function askAndCopy(source, moves) {
+function askAndCopy(source, moves) {
   const verb = moves ? 'Rename' : 'Duplicate';
   const from = nameOf(source);
-  const warning = make('p', { class: 'note tight', role: 'status' });
-  const input = make('input', {
-    value: moves ? from : from.replace(/\/?$/, '-copy$&'),
-    size: 40,
-    required: true,
-    spellcheck: 'false',
-    autocomplete: 'off',
-    autofocus: true,
-    oninput: () => {
-      warning.textContent = nameWarning(input.value);
-      offer.hidden = from.endsWith('/') || !input.value.endsWith('/');
-      offer.lastChild.textContent = `Place it in this folder, as ${visibleKey(inFolder())}`;
-    },
-  });
+  const [input, warning] = nameField(moves ? from : from.replace(/\/?$/, '-copy$&'));
+  input.oninput = () => {
+    offer.hidden = from.endsWith('/') || !input.value.endsWith('/');
+    offer.lastChild.textContent = `Place it in this folder, as ${visibleKey(inFolder())}`;
+  };
   const inFolder = () => input.value + from.split('/').at(-1);
   const into = make('input', { type: 'checkbox', checked: true });
   const offer = make('label', { hidden: true }, into, make('span'));
   const expiry = moves ? 'TTLs and leases are kept.' : 'Copies keep the remaining TTL, and locks are not copied.';
-  const help = make('p', { class: 'quiet' }, `Nothing is overwritten. ${expiry}`);
-  const fields = [make('label', {}, 'New name', input), offer, help, warning];
-  await submit(`${verb} ${visibleKey(from)}`, fields, [['copy', verb, 'main']], async () => {
+  const help = quiet(`Nothing is overwritten. ${expiry}`);
+  const content = [make('label', {}, 'New name', input), offer, help, warning];
+  const send = async () => {
     const name = !offer.hidden && into.checked ? inFolder() : input.value;
     const to = source.prefix ? name.replace(/\/?$/, '/') : name;
     try {
       await copy(source, source.prefix ? { prefix: to } : { key: to }, moves);
+      if (moves && source.prefix) moveDrafts(from, to);
       location.hash = (source.prefix ? folderAddress : addressOf)(to);
     } catch (problem) {
       if (!(problem instanceof TooLarge)) throw problem;
-      showCommand(commandLine(moves ? 'kv mv' : 'kv cp', source.prefix && '--prefix', ...operands(from, to)));
+      return commandInstead(commandLine(moves ? 'kv mv' : 'kv cp', source.prefix && '--prefix', ...operands(from, to)));
     }
-  });
+  };
+  ask(`${verb} ${visibleKey(from)}`, { content, buttons: [['copy', verb, 'main']], send });
 }
 
 async function copy(source, destination, moves) {
@@ -176,9 +169,9 @@ async function withOwnTtls(items) {
   return items.map(({ lease, ...item }) => ({ ...item, ttl: ttls.get(lease) }));
 }
 
-function showCommand(line, reason = 'This is too large for one transaction, so the console cannot do it.') {
-  const content = make('div', { class: 'fields' }, make('p', {}, reason), command('Run this instead', line));
-  choose('Use the command line', content, [], 'Done');
+function commandInstead(line, reason = 'This is too large for one transaction, so the console cannot do it.') {
+  const content = [make('p', {}, `${reason} ${tokenAdvice()}`), command('Run this instead', line)];
+  return { title: 'Use the command line', content };
 }
 
 const operands = (...names) => (names.some((name) => name.startsWith('-')) ? ['--', ...names] : names);
@@ -189,4 +182,5 @@ const exists = (key, value) => ({ ...encoded({ key }), target: 'exists', op: '==
 const notWrittenAfter = (keys, at) => ({ ...encoded(keys), target: 'mod_revision', op: '<', value: at + 1 });
 
 /** Whether the key holds a lock or a queue's job, as in raftkv/client/claims.py. */
-const isClaim = ({ key, lease }) => Boolean(lease) && (key.endsWith(`/${lease}`) || /\/taken\/\d{12,}$/.test(key));
+export const isClaim = ({ key, lease }) =>
+  Boolean(lease) && (key.endsWith(`/${lease}`) || /\/taken\/\d{12,}$/.test(key));

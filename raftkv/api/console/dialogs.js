@@ -1,65 +1,111 @@
-// Modal dialogs that ask for a confirmation or a choice.
+// There is at most one dialog. It belongs to its view, shows that it is working, and its default button loses nothing.
+//
+// Leaving the view cancels the dialog. But while it writes, or shows what can't be shown again, it `holds` the view:
+// Back and Escape then do nothing, because the user would never see the result.
 
 import { describeFailure } from './api.js';
-import { make } from './elements.js';
+import { button, make } from './elements.js';
 
-/** Shows a dialog. Returns the name of the button that was pressed, or null if it was closed. `buttons` are
- * [name, label, class]. The first one has the focus, unless it is destructive. */
-export function choose(title, content, buttons, close = 'Cancel') {
-  const { promise, resolve } = withResolvers();
-  const destructive = buttons[0]?.[2] === 'danger';
-  const focusElsewhere = destructive || content.querySelector?.('[autofocus]');
-  const dialog = make(
-    'dialog',
-    { 'aria-labelledby': 'question', onclose: () => resolve(dialog.returnValue || null) },
-    make(
-      'form',
-      { method: 'dialog' },
-      make('h2', { id: 'question' }, title),
-      make('div', { class: 'content' }, content),
-      make(
-        'footer',
-        {},
-        buttons.map(([name, label, kind], at) =>
-          make(
-            'button',
-            { value: name, class: kind, formnovalidate: at > 0, autofocus: at === 0 && !focusElsewhere },
-            label,
-          ),
-        ),
-        make('button', { value: '', formnovalidate: true, autofocus: destructive }, close),
-      ),
-    ),
-  );
-  document.body.append(dialog);
-  dialog.showModal();
-  placeCaret(document.activeElement);
-  return promise.finally(() => dialog.remove());
+let current = null;
+let hasChanged = false; // whether a dialog has opened, advanced or closed since the last separate click or keystroke
+
+/** Opens a dialog, unless one is open, and resolves when it closes. `question` may be an async function that returns
+ * the question, or nothing if there is none to ask. A question has:
+ *
+ *   content   its elements. The fields keep their input if `send` throws, so that the request can be corrected.
+ *   buttons   each as [name, label, class]. The first is the default, unless its class is `danger`.
+ *   send      does the work, given the button's name. It returns nothing, or the next question with its `title`.
+ *   holds     true if only the button Done may close it. */
+export function ask(title, question) {
+  return new Promise((resolve) => {
+    if (current) return resolve();
+    current = new Dialog(title, resolve);
+    if (typeof question !== 'function') return current.show(question);
+    current.show({ send: question });
+    return current.work(question, false);
+  });
 }
 
-/** Shows a form until `send` succeeds with the name of the pressed button, and returns its result. Returns null if the
- * user cancels. The fields keep their content, so that a rejected request can be corrected. */
-export async function submit(title, fields, buttons, send) {
-  const note = make('p', { class: 'note bad', role: 'alert' });
-  const content = make('div', { class: 'fields' }, fields, note);
-  for (let choice; (choice = await choose(title, content, buttons));) {
+export function closeDialog() {
+  if (!current) return;
+  current.element.close();
+  current.element.remove();
+  current.onClosed();
+  [current, hasChanged] = [null, true];
+}
+
+class Dialog {
+  href = location.href;
+  element = make('dialog', {
+    'aria-labelledby': 'question',
+    oncancel: () => this.holds || closeDialog(),
+    onclose: () => current === this && this.element.showModal(), // Safari ignores `closedby`.
+  });
+
+  constructor(title, onClosed) {
+    Object.assign(this, { title, onClosed });
+    document.body.append(this.element);
+  }
+
+  show({ title = this.title, content = [], buttons = [], send, holds = false }) {
+    const onsubmit = (event) => {
+      event.preventDefault();
+      if (event.submitter && !this.holds) this.work(() => send(event.submitter.value), true);
+    };
+    const choices = buttons.map(([value, label, kind], at) =>
+      make('button', { value, class: kind, formnovalidate: at > 0 }, label),
+    );
+    const close = button(send ? 'Cancel' : 'Done', closeDialog);
+    this.note = make('p', { class: 'note bad', role: 'alert' });
+    this.status = make('span', { class: 'quiet', role: 'status' });
+    const footer = make('footer', {}, choices, close, this.status);
+    this.fields = make('fieldset', { class: 'fields' }, content, this.note, footer);
+    this.default = this.fields.querySelector('[autofocus]') ?? (choices[0]?.matches('.main') ? choices[0] : close);
+    this.element.replaceChildren(make('h2', { id: 'question' }, title), make('form', { onsubmit }, this.fields));
+    if (!this.element.open) this.element.showModal();
+    this.wait(holds);
+  }
+
+  async work(task, writes) {
+    this.note.textContent = '';
+    this.status.replaceChildren(make('progress', { 'aria-hidden': 'true' }), writes ? 'Working…' : 'Loading…');
+    this.hold((this.fields.disabled = writes));
     try {
-      return await send(choice);
+      const next = await task();
+      if (current === this) next ? this.show(next) : closeDialog();
     } catch (problem) {
-      note.textContent = problem.outcome === 'unknown' ? describeFailure(problem, 'applied') : `${problem.message}.`;
+      this.note.append(problem.outcome === 'unknown' ? describeFailure(problem, 'applied') : `${problem.message}.`);
+      if (current === this) this.wait(false);
     }
   }
-  return null;
+
+  /** Waits for the user. Typing replaces a suggested number, and continues a suggested name. */
+  wait(holds) {
+    const field = this.default;
+    hasChanged = true;
+    this.hold(holds);
+    this.fields.disabled = false;
+    this.status.replaceChildren();
+    field.focus();
+    if (field.type === 'number' || field.readOnly) field.select();
+    else if (field.type === 'text') field.setSelectionRange(field.value.length, field.value.length);
+  }
+
+  hold(holds) {
+    this.holds = holds;
+    this.element.setAttribute('closedby', holds ? 'none' : 'closerequest');
+  }
 }
 
-/** Typing replaces a suggested number, and continues a suggested name. Browsers would put the caret before either. */
-function placeCaret(field) {
-  if (field.type === 'number' || field.readOnly) field.select();
-  else if (field.type === 'text') field.setSelectionRange(field.value.length, field.value.length);
+/** The rest of a double click, or of a key that is held down, was not meant for what has just appeared under it. */
+function ignoreRepetition(event) {
+  hasChanged &&= event.repeat || event.detail > 1;
+  if (!hasChanged) return;
+  event.preventDefault();
+  event.stopImmediatePropagation();
 }
 
-function withResolvers() {
-  let resolve;
-  const promise = new Promise((done) => (resolve = done));
-  return { promise, resolve };
-}
+for (const type of ['mousedown', 'click', 'keydown']) addEventListener(type, ignoreRepetition, { capture: true });
+// This listener precedes those that show the view of the new address.
+addEventListener('hashchange', () => (current?.holds ? history.pushState(null, '', current.href) : closeDialog()));
+addEventListener('beforeunload', (event) => current?.holds && event.preventDefault());

@@ -1,6 +1,7 @@
 // Line-by-line diffs of two values.
 
 import { make } from './elements.js';
+import { counted } from './units.js';
 import { indent, jsonProblem, print, textOf, visible } from './values.js';
 
 const CELLS_MAX = 4_000_000; // in the table of `middle`, which then takes 16 MB
@@ -80,20 +81,13 @@ export function differenceOf(before, after) {
 /** Renders two values side by side, each with its own lines marked. */
 export function sideBySide(left, right) {
   const lines = difference(...linesOf(left.bytes, right.bytes));
-  const column = (title, mark) =>
-    make(
-      'section',
-      { 'aria-label': title },
-      make('h3', {}, title),
-      render(
-        lines.filter(([kind]) => kind === ' ' || kind === mark),
-        title,
-      ),
-    );
-  return make('div', { class: 'beside' }, column(left.title, '-'), column(right.title, '+'));
+  const without = (mark) => lines.filter(([kind]) => kind !== mark);
+  const column = (title, own) => make('section', { 'aria-label': title }, make('h3', {}, title), render(own, title));
+  return make('div', { class: 'beside' }, column(left.title, without('+')), column(right.title, without('-')));
 }
 
-/** Returns the lines of both values, as text or else as hex. Single-line JSON is indented first. */
+/** Returns the lines of both values, as text or else as hex. Single-line JSON is indented first. If the line
+ * endings differ, one line says so, and the others are compared without them. */
 function linesOf(...values) {
   const texts = values.map((bytes) => (bytes === null ? '' : textOf(bytes)));
   if (texts.includes(null)) return values.map((bytes) => (bytes?.length ? print('hex', bytes).split('\n') : []));
@@ -101,7 +95,9 @@ function linesOf(...values) {
   const indented =
     flat && texts.every((text) => !text || !jsonProblem(text)) ? texts.map((text) => text && indent(text)) : texts;
   const compared = indented[0] === indented[1] ? texts : indented;
-  return compared.map((text) => (text === '' ? [] : text.split('\n')));
+  const endings = texts.map((text) => ({ '\n': 'LF', '\r\n': 'CRLF' })[/\r?\n/.exec(text)]);
+  const remark = (at) => (endings.every(Boolean) && endings[0] !== endings[1] ? [`(${endings[at]} line endings)`] : []);
+  return compared.map((text, at) => (text === '' ? [] : [...remark(at), ...text.split(/\r?\n/)]));
 }
 
 function render(lines, title) {
@@ -112,8 +108,7 @@ function render(lines, title) {
   const rows = [];
   let skipped = 0;
   const skip = () => {
-    if (skipped)
-      rows.push(make('span', { class: 'skipped' }, `${skipped} equal ${skipped === 1 ? 'line' : 'lines'}\n`));
+    if (skipped) rows.push(make('span', { class: 'skipped' }, `${counted(skipped, 'equal line')}\n`));
     skipped = 0;
   };
   for (const [at, [mark, line]] of lines.entries()) {

@@ -2,150 +2,84 @@
 //
 // A text area can't color its text. So its text is transparent, and a highlighted copy lies exactly behind it.
 
-import { Part, button, make } from './elements.js';
+import { contentOf } from './drafts.js';
+import { Part, button, make, options } from './elements.js';
 import { imageUrl } from './files.js';
 import { inspect, languageOf, problemOffset } from './syntax.js';
-import { FORMATS, indent, isJsonType, jsonProblem, parse, print, same, textOf } from './values.js';
+import { FORMATS, indent, print, problemOf, textOf } from './values.js';
 
-// Only Chromium is known to keep the line endings of pasted text. Firefox on Linux turns CRLF into LF.
-const PASTES_EXACTLY = navigator.userAgent.includes('Chrome/');
 const TYPES = ['application/json', 'text/plain', 'application/yaml', 'application/octet-stream'];
 
-/** Set `key` before showing a value. Sends the event `edit` after each change. */
+/** Set `key` and `readOnly` before adding it to the page. Sends the event `edit` after each change by the user. */
 class ValueEditor extends Part {
   begin() {
     const edited = () => this.edited();
-    const plain = { spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off' };
-    const formats = Object.entries(FORMATS).map(([value, label]) => make('option', { value }, label));
-    this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: (event) => this.afterInput(event) });
-    if (PASTES_EXACTLY) {
-      this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
-      this.area.oncopy = this.area.oncut = (event) => this.copy(event);
-      this.area.onpointerdown = this.area.onkeydown = ({ button }) => {
-        this.isMiddleClick = button === 1; // It pastes the selection, which has LF if it is from this field.
-      };
-    }
-    this.format = make('select', { onchange: () => this.convert() }, formats);
-    this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
-    this.indentButton = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
+    const plain = { spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off', readonly: this.readOnly };
+    const retyped = () => {
+      this.detected = '';
+      edited();
+    };
+    this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: edited });
+    this.format = make('select', { onchange: () => this.convert() }, options(FORMATS));
+    // A text area turns every line ending into LF, so this field alone decides which ones are saved.
+    this.lineEnding = make('select', { disabled: this.readOnly, onchange: edited }, options(['LF', 'CRLF']));
+    this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: retyped });
+    this.indentButton = button('Indent', () => this.indent());
     this.verdict = make('span', { class: 'verdict', role: 'status' });
     this.highlighted = make('pre', { 'aria-hidden': 'true' });
     const measure = () => this.measure();
     this.image = make('img', { alt: 'Preview of the value', onload: measure, onerror: measure });
     this.caption = make('figcaption', { class: 'quiet' });
     this.preview = make('figure', { hidden: true }, make('div', {}, this.image), this.caption);
+    const fields = { 'Show as': this.format, Type: this.typeField, 'Line endings': this.lineEnding };
+    const labels = Object.entries(fields).map(([name, field]) => make('label', {}, name, field));
     this.replaceChildren(
-      make(
-        'div',
-        { class: 'tools' },
-        make('label', {}, 'Show as', this.format),
-        make('label', {}, 'Type', this.typeField),
-        make(
-          'datalist',
-          { id: 'types' },
-          TYPES.map((value) => make('option', { value })),
-        ),
-        this.indentButton,
-      ),
+      make('div', { class: 'tools' }, labels, make('datalist', { id: 'types' }, options(TYPES)), this.indentButton),
       make('div', { class: 'panes' }, this.preview, make('div', { class: 'code' }, this.highlighted, this.area)),
       this.verdict,
     );
   }
 
   /** Shows a value, as text if that loses nothing. */
-  show(bytes, type, readOnly) {
+  show({ bytes, type }) {
     const text = textOf(bytes);
     this.detected = languageOf('', '', text ?? ''); // It stays in force while an edit breaks the syntax.
-    this.replacedText = null; // the CRLF text over which LF text was pasted
-    this.typeField.value = type;
-    this.area.readOnly = this.typeField.readOnly = readOnly;
-    this.print(text === null ? 'hex' : 'text', bytes);
+    this.print(text === null ? 'hex' : 'text', bytes, type);
   }
 
-  print(format, bytes) {
+  print(format, bytes, type) {
+    const text = print(format, bytes);
+    this.draft = { format, text, type, crlf: text.includes('\r\n') };
+  }
+
+  /** The contents of the fields, valid or not. */
+  get draft() {
+    const crlf = this.lineEnding.value === 'CRLF';
+    return { format: this.shownAs, text: this.area.value, type: this.typeField.value, crlf };
+  }
+
+  set draft({ format, text, type, crlf }) {
     this.shownAs = this.format.value = format;
-    this.crlf = format === 'text' && textOf(bytes).includes('\r\n'); // a text field drops the \r
-    this.area.value = print(format, bytes);
-    this.edited();
-  }
-
-  /** Copies a CRLF value with its line endings, so that pasting it back changes nothing. */
-  copy(event) {
-    const text = this.area.value.slice(this.area.selectionStart, this.area.selectionEnd);
-    if (!this.crlf || !text.includes('\n')) return;
-    event.clipboardData.setData('text/plain', text.replaceAll('\n', '\r\n'));
-    event.preventDefault();
-    if (event.type !== 'cut') return;
-    document.execCommand('delete'); // Nothing else can be undone.
-    this.area.blur(); // Otherwise, one undo would revert both the cut and what is typed next.
-    this.area.focus({ preventScroll: true });
-  }
-
-  /** Only pasting over the whole of a CRLF value changes its line endings, to those of the pasted text. */
-  beforeInput({ inputType, data }) {
-    const { selectionStart, selectionEnd, value } = this.area;
-    const replacesAll = selectionEnd - selectionStart === value.length;
-    const isTypedEdit = inputType === 'insertText' && data !== value;
-    if (!replacesAll || isTypedEdit || !data?.includes('\n')) return;
-    if (data.includes('\r\n')) this.crlf ||= this.replacedText !== null;
-    else if (this.crlf && !this.isMiddleClick) Object.assign(this, { crlf: false, replacedText: value });
-  }
-
-  afterInput({ inputType }) {
-    if (inputType === 'historyUndo' && this.area.value === this.replacedText) this.crlf = true;
-    this.edited();
-  }
-
-  get type() {
-    return this.typeField.value.trim() || 'application/octet-stream';
-  }
-
-  /** The current value. Throws an Error if the text is invalid in its format. */
-  get bytes() {
-    return parse(this.shownAs, this.area.value, this.crlf);
-  }
-
-  /** Returns whether the editor has exactly these bytes and this type. */
-  holds(value) {
-    try {
-      return this.type === value.type && same(this.bytes, value.bytes);
-    } catch {
-      return false;
-    }
-  }
-
-  /** The contents of the fields, valid or not, for `resume`. */
-  get state() {
-    const { crlf, replacedText } = this;
-    return { format: this.shownAs, text: this.area.value, type: this.typeField.value, crlf, replacedText };
-  }
-
-  resume({ format, text, type, crlf, replacedText }) {
-    Object.assign(this, { shownAs: format, crlf, replacedText });
-    this.format.value = format;
     this.area.value = text;
     this.typeField.value = type;
-    this.edited();
-  }
-
-  /** Why the value can't be saved; '' if it can. */
-  get problem() {
-    try {
-      const text = textOf(this.bytes);
-      if (/[^ -~]/.test(this.type)) return 'The content type must be printable ASCII.';
-      const error = isJsonType(this.type) && (text === null ? 'these bytes are not text' : jsonProblem(text));
-      return error ? `Not valid JSON: ${error}` : '';
-    } catch (error) {
-      return error.message;
-    }
+    this.lineEnding.value = crlf ? 'CRLF' : 'LF';
+    this.check();
   }
 
   edited() {
-    const { problem } = this;
+    this.check();
+    this.dispatchEvent(new Event('edit'));
+  }
+
+  /** Sets the `problem` that prevents saving, and the `warning` that doesn't. */
+  check() {
+    const content = contentOf(this.draft);
+    const problem = (this.problem = content.error ?? problemOf(content));
     const text = this.area.value;
     this.area.wrap = this.shownAs === 'hex' ? 'off' : 'soft';
+    this.lineEnding.parentNode.hidden = this.shownAs !== 'text';
     const isText = this.shownAs === 'text' && text !== '';
-    const language = isText ? languageOf(this.key, this.type, text) || this.detected : '';
+    const language = isText ? languageOf(this.key, content.type, text) || this.detected : '';
     const syntax = inspect(language, text);
     this.warning = syntax.problem ? syntax.verdict : '';
     const verdict = problem || syntax.verdict;
@@ -156,8 +90,7 @@ class ValueEditor extends Part {
     this.verdict.classList.toggle('bad', Boolean(problem || this.warning));
     this.highlighted.replaceChildren(syntax.nodes ?? '');
     this.indentButton.hidden = language !== 'json' || syntax.problem || this.area.readOnly;
-    if (!problem) this.showImage(imageUrl(this.bytes));
-    this.dispatchEvent(new Event('edit'));
+    if (!problem) this.showImage(imageUrl(content.bytes));
   }
 
   /** A browser scrolls to the caret only when the field gains the focus. */
@@ -178,15 +111,14 @@ class ValueEditor extends Part {
   }
 
   convert() {
-    try {
-      const { bytes } = this;
-      if (this.format.value === 'text' && textOf(bytes) === null)
-        throw new Error('This value can’t be edited as text without altering its bytes.');
-      this.print(this.format.value, bytes);
-    } catch (error) {
+    const { bytes, error } = contentOf(this.draft);
+    if (error || (this.format.value === 'text' && textOf(bytes) === null)) {
       this.format.value = this.shownAs;
-      this.verdict.textContent = error.message;
+      this.verdict.textContent = error ?? 'This value can’t be edited as text without altering its bytes.';
+      return;
     }
+    this.print(this.format.value, bytes, this.typeField.value);
+    this.dispatchEvent(new Event('edit'));
   }
 
   indent() {

@@ -25,6 +25,26 @@ function populate(element, attributes, children) {
 export const button = (label, onclick, attributes = {}) =>
   make('button', { type: 'button', onclick, ...attributes }, label);
 
+export const quiet = (...text) => make('p', { class: 'quiet' }, ...text);
+
+/** Creates a field for a name or a prefix, which the browser must neither correct nor complete. */
+export const textField = (attributes) =>
+  make('input', { spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off', ...attributes });
+
+/** Returns the options of a <select>, for an array of values or for an object with a label for each value. */
+export const options = (choices, selected) =>
+  Object.entries(choices).map(([name, label]) => {
+    const value = Array.isArray(choices) ? label : name;
+    return make('option', { value, selected: value === selected }, label);
+  });
+
+/** Creates a line that reports on the user's last action, through `say(text, kind, ...elements)`. */
+export function statusLine() {
+  const line = make('p', { class: 'note', role: 'status' });
+  line.say = (text, kind = '', ...more) => line.replaceChildren(make('span', { class: kind }, text, more));
+  return line;
+}
+
 /** Creates a button that reveals other buttons. Choosing one, pressing Escape or clicking elsewhere hides them. */
 export function menu(label, buttons, signal) {
   const list = make('div', { hidden: true }, buttons);
@@ -91,15 +111,11 @@ export class Part extends HTMLElement {
 
 /** Creates a table for `fill`. It says that it is loading until then. On a phone, each row is a card. */
 export function table(label, columns) {
-  const head = make(
-    'tr',
-    {},
-    columns.map((column) => make('th', { scope: 'col' }, column)),
-  );
+  const head = columns.map((column) => make('th', { scope: 'col' }, column));
   return make(
     'div',
     { class: 'table', role: 'region', 'aria-label': label, 'aria-busy': 'true', tabindex: 0 },
-    make('table', {}, make('thead', {}, head), make('tbody')),
+    make('table', {}, make('thead', {}, make('tr', {}, head)), make('tbody')),
   );
 }
 

@@ -1,10 +1,11 @@
 // A folder as a table of its keys and subfolders, with buttons to export, copy and delete it.
 
-import { describeFailure, exportKeys, read, readKeys, readLimits, transact } from './api.js';
+import { describeFailure, exportKeys, read, readFolder, readKeys, readLimits, transact } from './api.js';
 import { commandLine } from './commands.js';
 import { copyButtons, undoDeletionButton } from './copy.js';
-import { choose } from './dialogs.js';
-import { Part, fill, make, table, ttlBadge } from './elements.js';
+import { ask } from './dialogs.js';
+import { drafts } from './drafts.js';
+import { Part, button, fill, make, statusLine, table, ttlBadge } from './elements.js';
 import { download } from './files.js';
 import { addressOf, folderAddress, parameter, visibleKey } from './names.js';
 import { Feed, restAfterScan } from './pulse.js';
@@ -22,66 +23,44 @@ class FolderPage extends Part {
   begin(signal) {
     this.limit = PAGE;
     this.facts = make('p', { class: 'facts' });
-    this.note = make('p', { class: 'note', role: 'status' });
-    this.replaceChildren(make('a', { href: '#/keys', class: 'back' }, 'All keys'), pathHeading(this.path));
-    this.append(this.facts, this.note);
+    this.note = statusLine();
+    this.replaceChildren(...pathHeading(this.path), this.facts, this.note);
     if (!may('read', this.path)) {
-      this.say('This token may not read this folder.');
+      this.note.say('This token may not read this folder.');
       return;
     }
-    const button = (label, act, kind) => {
-      const onclick = () => act.call(this).catch((problem) => this.say(problem.message, 'bad'));
-      return make('button', { type: 'button', class: kind, onclick }, label);
-    };
+    const remove = () => ask(`Delete ${visibleKey(this.path)}?`, () => this.askToDelete());
     const deletable = this.path !== '' && may('write', this.path);
     this.facts.append(make('span', { class: 'loading' }, 'Loading…'));
     this.table = table('Contents', ['Name', 'Value', 'Size', 'Revision']);
-    this.more = button('Show more', this.showMore);
-    this.body = make(
+    this.more = button('Show more', () => this.showMore());
+    const buttons = make(
       'div',
-      { class: 'form', hidden: true },
-      make(
-        'div',
-        { class: 'buttons' },
-        button('Export', this.export),
-        this.path !== '' && copyButtons({ prefix: this.path }),
-        deletable && button('Delete folder…', this.delete, 'danger'),
-      ),
-      this.table,
-      make('div', {}, this.more),
+      { class: 'buttons' },
+      button('Export', () => this.export().catch((problem) => this.note.say(problem.message, 'bad'))),
+      this.path !== '' && copyButtons({ prefix: this.path }),
+      deletable && button('Delete folder…', remove, { class: 'danger' }),
     );
+    this.body = make('div', { class: 'form', hidden: true }, buttons, this.table, make('div', {}, this.more));
     this.feed = new Feed('This folder', signal, () => this.load(), { onChange: true });
     this.append(this.feed.note, this.body);
   }
 
   async load() {
     // Counting visits every key, so the rows don't wait for it.
-    const listing = await this.list();
+    const listing = await readFolder({ prefix: this.path }, this.limit, this.ending.signal);
     const show = () => {
       const folders = listing.prefixes.map((prefix) => this.folderRow(prefix));
       fill(this.table, [...folders, ...listing.items.map((item) => this.keyRow(item))]);
     };
     show();
     this.body.hidden = listing.prefixes.length + listing.items.length === 0;
-    this.more.hidden = !listing.cursor;
+    this.more.hidden = !listing.more;
     this.usage = await this.count();
     show();
     this.facts.textContent = this.usage.keys ? counted(this.usage.keys, 'key') : 'There are no keys here.';
     const listedBytes = listing.items.reduce((sum, item) => sum + (item.value ?? item.base64 ?? '').length, 0);
     return restAfterScan(this.usage.keys) + listedBytes / BYTES_PER_REST_MS;
-  }
-
-  async list() {
-    const listing = { items: [], prefixes: [], cursor: null };
-    for (let left = this.limit; left > 0;) {
-      const query = { prefix: this.path, delimiter: '/', limit: left, cursor: listing.cursor };
-      const page = await read('/v1/kv', query, this.ending.signal);
-      listing.items.push(...page.items);
-      listing.prefixes.push(...page.prefixes);
-      listing.cursor = page.next_cursor;
-      left = listing.cursor ? left - page.items.length - page.prefixes.length : 0;
-    }
-    return listing;
   }
 
   count() {
@@ -115,21 +94,30 @@ class FolderPage extends Part {
   }
 
   async export() {
-    this.say('Exporting…');
+    this.note.say('Exporting…');
     const { blob, keys } = await exportKeys(this.path, this.ending.signal);
     download(`${this.path.split('/').filter(Boolean).join('-') || 'raftkv'}.ndjson`, blob);
-    this.say(`Exported ${counted(keys, 'key')}. To import the file, use “raftkv kv import”.`, 'good');
+    this.note.say(`Exported ${counted(keys, 'key')}. To import the file, use “raftkv kv import”.`, 'good');
   }
 
-  async delete() {
+  async askToDelete() {
     const { keys, revision } = await this.count();
-    const warning = make('p', {}, `This deletes ${counted(keys, 'key')}, including those in subfolders.`);
-    if (!(await choose(`Delete ${visibleKey(this.path)}?`, warning, [['delete', 'Delete', 'danger']]))) return;
+    if (!keys) throw new Error('There are no keys here');
+    const edited = [...drafts.keys()].filter((key) => key.startsWith(this.path)).map(visibleKey);
+    const content = [
+      `This deletes ${counted(keys, 'key')}, including those in subfolders.`,
+      'Any locks and elections in this folder end. Undo can’t restore them, or keys with a TTL or a lease.',
+      ...edited.map((key) => `Your unsaved changes to ${key} stay in this tab.`),
+    ].map((text) => make('p', {}, text));
+    return { content, buttons: [['delete', 'Delete', 'danger']], send: () => this.delete(revision) };
+  }
+
+  async delete(revision) {
     let deleted = 0;
     const revisions = [];
     const report = (...note) => {
-      this.say(...note);
-      return this.feed.refresh();
+      this.note.say(...note);
+      this.feed.refresh();
     };
     const undo = () => (deleted ? undoDeletionButton({ prefix: this.path }, revisions, report) : '');
     try {
@@ -137,17 +125,11 @@ class FolderPage extends Part {
         deleted += page.deleted;
         if (page.deleted) revisions.push(page.revision);
       }
+      report(`Deleted ${counted(deleted, 'key')}.`, 'good', undo());
     } catch (problem) {
       const progress = deleted ? `Stopped after deleting ${counted(deleted, 'key')}. ` : '';
-      this.say(progress + describeFailure(problem, deleted ? 'continued' : 'deleted'), 'bad', undo());
-      return;
+      report(progress + describeFailure(problem, deleted ? 'continued' : 'deleted'), 'bad', undo());
     }
-    await report(`Deleted ${counted(deleted, 'key')}.`, 'good', undo());
-  }
-
-  say(text, kind = '', ...more) {
-    this.note.className = `note ${kind}`;
-    this.note.replaceChildren(text, ...more);
   }
 }
 
@@ -173,7 +155,7 @@ async function* deleteUnchanged(prefix, revision) {
   }
 }
 
-/** The heading of a key or a folder, with a link to each folder above it. */
+/** The link back to the tree, and the heading of a key or a folder, with a link to each folder above it. */
 export function pathHeading(path) {
   const segments = path.match(/[^/]*\/|[^/]+/g) ?? [];
   let prefix = '';
@@ -182,7 +164,8 @@ export function pathHeading(path) {
     const href = may('read', prefix) && folderAddress(prefix);
     return make(href ? 'a' : 'span', { href }, visibleKey(segment));
   });
-  return make('h2', { class: 'path' }, parents, path ? visibleKey(segments.at(-1)) : 'All keys');
+  const heading = make('h2', { class: 'path' }, parents, path ? visibleKey(segments.at(-1)) : 'All keys');
+  return [make('a', { href: '#/keys', class: 'back' }, 'All keys'), heading];
 }
 
 customElements.define('folder-page', FolderPage);

@@ -2,23 +2,23 @@
 
 import { Problem, describeFailure, follow, read, readKeys, readLimits, transact, transfer, write } from './api.js';
 import { showCurl } from './commands.js';
-import { copyButtons, undoDeletionButton } from './copy.js';
-import { choose } from './dialogs.js';
+import { copyButtons, isClaim, undoDeletionButton } from './copy.js';
+import { ask } from './dialogs.js';
 import { sideBySide, differenceOf } from './difference.js';
-import { Part, button, make, menu } from './elements.js';
+import { ABSENT, Versions, contentOf, drafts, equal } from './drafts.js';
+import { Part, button, make, menu, options, quiet, update } from './elements.js';
 import { chooseFile, download, imageUrl } from './files.js';
 import { pathHeading } from './folder.js';
 import { folderAddress, parameter, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
 import { may } from './session.js';
+import { inspect, languageOf } from './syntax.js';
 import { counted, moment, seconds, bytes as size } from './units.js';
-import { bytesOf, print, textOf } from './values.js';
+import { bytesOf, print, problemOf, textOf } from './values.js';
 import './changes.js';
 import './editor.js';
 
-/** A value with the revision that wrote it; 0 stands for a key that doesn't exist. */
-const ABSENT = { bytes: new Uint8Array(), type: 'text/plain', revision: 0, version: 0 };
-
+const CONFLICTS = ['precondition_failed', 'key_not_found', 'lease_not_found'];
 const TTL_UNITS = { s: 'seconds', m: 'minutes', h: 'hours', d: 'days' };
 
 const valueOf = (item) => ({
@@ -30,8 +30,6 @@ const valueOf = (item) => ({
   large: item.sha256 && { size: item.size, sha256: item.sha256 },
 });
 
-/** Unsaved edits by key, which are kept while other keys are open. */
-const drafts = new Map();
 addEventListener(
   'beforeunload',
   (event) => (drafts.size || document.querySelector('progress')) && event.preventDefault(),
@@ -39,83 +37,71 @@ addEventListener(
 
 /** Set `key` before adding it to the page. */
 class KeyPage extends Part {
+  report = null; // the result of the user's last action, while that is true
+
   begin(signal) {
-    const heading = pathHeading(this.key);
+    const { key } = this;
     this.expiry = make('span', { class: 'tight' });
     this.facts = make('p', { class: 'facts' });
     this.note = make('p', { class: 'note', role: 'status' });
-    this.replaceChildren(make('a', { href: '#/keys', class: 'back' }, 'All keys'), heading, this.facts, this.note);
-    if (!may('read', this.key)) {
-      this.say('This token may not read this key.');
+    this.replaceChildren(...pathHeading(key), this.facts, this.note);
+    if (!may('read', key)) {
+      this.note.append('This token may not read this key.');
       return;
     }
     this.facts.append(make('span', { class: 'loading' }, 'Loading…'));
-    this.writable = may('write', this.key);
-    this.editor = Object.assign(make('value-editor', { onedit: () => this.edited() }), { key: this.key });
-    const press = (act) => () => act.call(this).catch((problem) => this.say(problem.message, 'bad'));
-    this.saveButton = make('button', { type: 'button', class: 'main', onclick: press(this.save) }, 'Save…');
-    this.undoButton = make(
-      'button',
-      { type: 'button', onclick: () => this.show(this.theirs ?? this.base) },
-      'Undo changes',
-    );
-    this.deleteButton = make('button', { type: 'button', class: 'danger', onclick: press(this.delete) }, 'Delete…');
-    this.downloadButton = make('button', { type: 'button', onclick: press(this.download) }, 'Download');
-    this.ttlButton = make('button', { type: 'button', onclick: press(this.setTtl) }, 'Set TTL…');
-    const uploadButton = make('button', { type: 'button', onclick: press(this.upload) }, 'Upload…');
-    const curlButton = button('Copy as curl…', () => showCurl(this.key, this.base, this.writable));
-    const [duplicateButton, renameButton] = copyButtons({ key: this.key });
-    this.copyButtons = [duplicateButton, renameButton].filter(Boolean);
-    this.changes = make('change-list', { onrestore: (event) => press(this.restore.bind(this, event.detail))() });
-    this.changes.restores = this.writable;
+    const writable = may('write', key);
+    const versions = (this.versions = new Versions(key));
+    this.editor = Object.assign(make('value-editor', { onedit: () => this.edited() }), { key, readOnly: !writable });
+    const asking = (question) => () => ask(visibleKey(key), question.call(this));
+    this.saveButton = button('Save…', asking(this.askToSave), { class: 'main' });
+    this.undoButton = button('Undo changes', () => this.discard());
+    const remove = button('Delete…', asking(this.askToDelete), { class: 'danger' });
+    const ttl = button('Set TTL…', asking(this.askForTtl));
+    const upload = button('Upload…', () => ask(visibleKey(key), () => this.askToUpload()));
+    const get = button('Download', () => this.download().catch((problem) => this.say(problem.message, 'bad')));
+    const curl = button('Copy as curl…', () => showCurl(key, versions.stored, writable));
+    const [duplicate, rename] = copyButtons({ key });
+    this.needKey = [remove, ttl, get, duplicate, rename].filter(Boolean);
+    this.needNoDraft = [ttl, duplicate, rename].filter(Boolean);
+    const onrestore = ({ detail }) => versions.stored && ask(visibleKey(key), this.askToReplace(valueOf(detail)));
+    this.changes = Object.assign(make('change-list', { onrestore }), { restores: writable });
     this.digest = make('code', { class: 'digest' });
     this.transfers = make('div');
-    const buttons = make(
-      'div',
-      { class: 'buttons' },
-      this.writable
-        ? [
-            this.saveButton,
-            this.undoButton,
-            renameButton,
-            menu('More', [duplicateButton, this.ttlButton, uploadButton, this.downloadButton, curlButton], signal),
-            this.deleteButton,
-          ]
-        : [this.downloadButton, ...this.copyButtons, curlButton],
-    );
-    this.form = make(
-      'div',
-      { class: 'form', hidden: true },
-      this.digest,
-      this.editor,
-      this.transfers,
-      buttons,
-      make('h3', {}, 'History'),
-      this.changes,
-    );
+    const buttons = writable
+      ? [this.saveButton, this.undoButton, rename, menu('More', [duplicate, ttl, upload, get, curl], signal), remove]
+      : [get, duplicate, curl];
+    this.buttons = make('div', { class: 'buttons' }, buttons);
+    const parts = [this.digest, this.editor, this.transfers, this.buttons];
+    this.form = make('div', { class: 'form', hidden: true }, parts, make('h3', {}, 'History'), this.changes);
     const freshness = make('p', { class: 'freshness failed', role: 'status' });
     this.append(freshness, this.form);
+    this.render();
+    if (versions.draft) this.editor.draft = versions.draft;
     pulse.addEventListener('poll', () => this.showExpiry(), { signal });
-    follow({ key: this.key, previous: true }, signal, {
+    follow({ key, previous: true }, signal, {
       load: () => this.load(),
       onChange: (message) => this.changed(message),
       note: freshness,
     });
   }
 
+  /** Lets the user type the value of a new key, even before it has loaded. */
+  startTyping() {
+    if (!this.form) return;
+    this.form.hidden = false;
+    this.editor.area.focus();
+  }
+
   /** Loads the history first, so that the value is never older than the changes that follow. */
   async load() {
     const revision = await this.changes.load({ key: this.key });
-    this.receive(await this.current(), revision);
+    const version = await this.current();
+    this.versions.seen = 0; // This may be another cluster, with lower revisions.
+    this.receive(version, Math.max(revision, version.revision));
     this.form.hidden = false;
-    if (this.awaitsFocus) this.focusIfNew();
+    if (!version.revision) this.findFolder();
     return revision;
-  }
-
-  /** Once the key has loaded, lets the user type its value, unless it exists or the user is typing elsewhere. */
-  focusIfNew() {
-    this.awaitsFocus = !this.base;
-    if (this.base?.revision === 0 && !document.activeElement?.matches('input')) this.editor.area.focus();
   }
 
   async current() {
@@ -127,221 +113,239 @@ class KeyPage extends Part {
     }
   }
 
+  async findFolder() {
+    this.hasFolder = (await readKeys({ prefix: `${this.key}/`, limit: 1 }, this.ending.signal)).keys.length > 0;
+    this.render();
+  }
+
   changed({ revision, changes }) {
     this.changes.add(revision, changes);
     const change = changes.at(-1);
-    if (revision > this.seen) this.receive(change.type === 'put' ? valueOf(change) : ABSENT, revision);
+    this.receive(change.type === 'put' ? valueOf(change) : ABSENT, revision);
   }
 
-  /** Handles the value that the key has at a revision. An unsaved edit is kept. */
-  receive(value, revision) {
-    const first = !this.base;
-    this.seen = revision;
-    const draft = drafts.get(this.key);
-    if (first) this.show(draft?.base ?? value);
-    if (first && !value.revision) this.sayAbsent();
-    if (first && draft) {
-      this.editor.resume(draft.state);
-      this.say('Your changes are not saved yet.');
-    }
-    if (value.revision === this.base.revision) return;
-    if (!draft || this.editor.holds(value)) {
-      this.show(value);
-      this.say(`Changed at ${moment(new Date())}.`);
-      return;
-    }
-    this.theirs = value;
-    this.warn();
-  }
-
-  /** Points to the folder of the same name, if there is one. */
-  async sayAbsent() {
-    const text = 'This key does not exist yet.';
-    this.say(text);
-    const prefix = `${this.key}/`;
-    const { keys } = await readKeys({ prefix, limit: 1 }, this.ending.signal);
-    if (keys.length && this.note.textContent === text)
-      this.say(`${text} `, '', make('a', { href: folderAddress(prefix) }, `Open the folder ${visibleKey(prefix)}`));
-  }
-
-  warn() {
-    const compare = make('button', { type: 'button', onclick: () => this.compare() }, 'Compare…');
-    this.say('Another client changed this key.', 'bad', compare);
-  }
-
-  /** Shows a value that is in the store. */
-  show(value) {
-    Object.assign(this, { base: value, theirs: null });
-    drafts.delete(this.key);
-    this.editor.show(value.bytes, value.type, !this.writable);
-    this.digest.textContent = value.large ? textOf(value.bytes) : '';
-    const length = size(value.large?.size ?? value.bytes.length);
-    const facts = [`revision ${value.revision}`, `written ${counted(value.version, 'time')}`, length];
-    this.facts.replaceChildren(value.revision ? facts.join(' · ') : '', this.expiry);
+  receive(version, revision, isOwn) {
+    const before = this.versions.stored;
+    this.versions.receive(version, revision, isOwn);
+    if (before?.revision !== this.versions.stored.revision) this.report = null;
+    this.render();
     this.showExpiry();
   }
 
+  edited() {
+    this.versions.edit(this.editor.draft);
+    if (!this.report?.querySelector('button')) this.report = null; // A deletion can still be undone.
+    this.render();
+  }
+
+  discard() {
+    this.versions.discard();
+    this.report = this.versions.changedAt = null;
+    this.render();
+  }
+
+  say(text, kind = '', ...more) {
+    this.report = text ? make('span', { class: kind }, text, more) : null;
+    this.render();
+  }
+
+  /** Derives the page from `versions` and `report`. Nothing else changes its notes and buttons. */
+  render() {
+    const { stored, base, draft } = this.versions;
+    if (this.shown !== base) this.editor.show((this.shown = base));
+    const exists = stored?.revision > 0;
+    this.saveButton.disabled = this.editor.problem !== '' || (exists && !draft);
+    this.undoButton.hidden = !draft;
+    this.editor.hidden = this.saveButton.hidden = Boolean(stored?.large) && !draft;
+    this.buttons.hidden = !stored;
+    for (const each of this.needKey) each.hidden = !exists;
+    for (const each of this.needNoDraft) each.disabled = Boolean(draft);
+    update(this.note, [this.report, this.status()].filter(Boolean));
+    if (!stored) return;
+    this.digest.textContent = stored.large ? textOf(stored.bytes) : '';
+    const length = size(stored.large?.size ?? stored.bytes.length);
+    const facts = [`revision ${stored.revision}`, `written ${counted(stored.version, 'time')}`, length];
+    this.facts.replaceChildren(exists ? facts.join(' · ') : '', this.expiry);
+  }
+
+  status() {
+    const { stored, draft, conflicts, changedAt } = this.versions;
+    const compare = () => button('Compare…', () => ask(visibleKey(this.key), this.askToCompare()));
+    if (conflicts) return make('span', { class: 'bad' }, `${this.lastChange()}.`, compare());
+    if (draft) return make('span', {}, 'Your changes are not saved yet.');
+    if (stored?.revision) return changedAt && make('span', {}, `Changed at ${moment(changedAt)}.`);
+    if (!stored || this.report) return null;
+    const text = changedAt ? this.lastChange() : 'This key does not exist yet';
+    const link = make('a', { href: folderAddress(`${this.key}/`) }, `Open the folder ${visibleKey(`${this.key}/`)}`);
+    return make('span', {}, `${text}. `, this.hasFolder && link);
+  }
+
+  /** Says how the stored version came to differ from the one that the user knows. */
+  lastChange() {
+    const { stored, base } = this.versions;
+    if (stored.revision) return base.revision ? 'Another client changed this key' : 'This key already exists';
+    return this.changes.latest?.cause === 'expired' ? 'This key has expired' : 'This key has been deleted';
+  }
+
   async showExpiry() {
-    const id = this.base?.lease;
+    const id = this.versions.stored?.lease;
     const lease = id && (await read(`/v1/leases/${id}`, {}, this.ending.signal).catch(() => null));
-    if (id !== this.base?.lease) return;
+    if (id !== this.versions.stored?.lease) return;
     const text = lease ? `expires in ${seconds(lease.expires_in_ms / 1000)}` : 'expires';
     this.expiry.textContent = id ? ` · ${text} with lease ${id}` : '';
   }
 
-  edited() {
-    const changed = !this.editor.holds(this.base);
-    if (changed) drafts.set(this.key, { base: this.base, state: this.editor.state });
-    else drafts.delete(this.key);
-    this.saveButton.disabled = this.editor.problem !== '' || (!changed && this.base.revision !== 0);
-    this.undoButton.hidden = !changed;
-    this.editor.hidden = this.saveButton.hidden = Boolean(this.base.large) && !changed;
-    this.deleteButton.hidden = this.downloadButton.hidden = this.ttlButton.hidden = this.base.revision === 0;
-    this.ttlButton.disabled = changed; // It writes a revision, which would conflict with the edit.
-    for (const each of this.copyButtons) Object.assign(each, { hidden: this.base.revision === 0, disabled: changed });
+  // Each of these questions writes only over the version that was stored when it was asked.
+
+  askToSave() {
+    if (this.versions.conflicts) return this.askToCompare();
+    const { stored } = this.versions;
+    const value = contentOf(this.editor.draft);
+    const content = describeChange(stored, value, this.editor.warning);
+    const send = () => this.put(value, stored, true);
+    return { title: this.titleOfSave(), content, buttons: [['save', 'Save', 'main']], send };
   }
 
-  say(text, kind = '', ...more) {
-    this.note.className = `note ${kind}`;
-    this.note.replaceChildren(text, ...more);
-  }
-
-  // --- writing --------------------------------------------------------------------------------------------------
-
-  /** Shows the diff, and saves the edit if the user confirms. */
-  async save() {
-    if (this.theirs) return this.compare();
-    const { bytes, type } = this.editor;
-    const before = this.base.revision ? this.base : null;
-    const retyped = before && before.type !== type && make('p', {}, `Type: ${before.type} → ${type}`);
-    const warning = this.editor.warning && make('p', { class: 'bad' }, this.editor.warning);
-    const src = textOf(bytes) === null && imageUrl(bytes);
-    const change = src ? make('img', { src, alt: 'The new image' }) : differenceOf(before?.bytes ?? null, bytes);
-    const content = make('div', { class: 'fields' }, warning || null, retyped, change);
-    const title = `${before ? 'Save' : 'Create'} ${visibleKey(this.key)}?`;
-    return (await choose(title, content, [['save', 'Save', 'main']])) && this.put(this.base);
-  }
-
-  /** Writes the edit if the key is still at the revision of `base`. */
-  async put(base) {
-    const { bytes, type } = this.editor;
-    this.say('Saving…');
-    this.editor.inert = true; // Anything typed now would be lost.
-    try {
-      const { revision } = await putIfUnchanged(this.key, base, bytes, type);
-      this.saved({ ...base, large: null, bytes, type, revision, version: base.version + 1 });
-    } catch (problem) {
-      if (problem.code !== 'precondition_failed') throw failure(problem, 'saved');
-      const now = await this.current();
-      if (now.revision && this.editor.holds(now)) return this.saved(now);
-      this.theirs = now;
-      return this.compare();
-    } finally {
-      this.editor.inert = false;
-    }
-    return true;
-  }
-
-  saved(value) {
-    this.wrote(value, value.revision);
-    this.say(`Saved as revision ${value.revision}.`, 'good');
-  }
-
-  /** The response to a write may arrive after the watch has delivered other clients' later writes. */
-  wrote(value, revision) {
-    if (revision >= this.seen) this.show(value);
-  }
-
-  /** Resolves a conflict: shows both values, and lets the user choose. */
-  async compare() {
-    const { theirs } = this;
+  /** Both answers lose one of the values, so neither is the default. */
+  askToCompare() {
+    const { stored, draft } = this.versions;
     const { problem } = this.editor;
-    if (problem) return this.say(`${problem} Correct that first, or undo your changes.`, 'bad');
-    const title = theirs.revision ? `Theirs, revision ${theirs.revision}` : 'Theirs: deleted';
-    const both = sideBySide({ title, bytes: theirs.bytes }, { title: 'Yours', bytes: this.editor.bytes });
-    const choice = await choose('Another client changed this key', both, [
-      ['theirs', 'Take theirs', 'main'],
-      ['yours', 'Save yours instead', 'danger'],
-    ]);
-    if (choice === 'yours') return this.put(theirs);
-    if (choice === null) return this.warn();
-    this.show(this.theirs ?? this.base); // It may have changed again, even to the user's value.
-    return this.say('');
+    const yours = { ...contentOf(draft), title: 'Yours' };
+    const theirs = { ...stored, title: stored.revision ? `Theirs, revision ${stored.revision}` : 'Theirs: no key' };
+    const remark = problem && make('p', { class: 'bad' }, `Yours can’t be saved. ${problem}`);
+    const save = problem ? [] : [['yours', 'Save yours instead', 'danger']];
+    return {
+      title: this.lastChange(),
+      content: [remark || null, describeType(stored, yours), sideBySide(theirs, yours)],
+      buttons: [['theirs', 'Take theirs', 'danger'], ...save],
+      send: (choice) => (choice === 'theirs' ? this.discard() : this.put(yours, stored, true)),
+    };
   }
 
-  async delete() {
-    const query = { key: this.key, if_revision: this.base.revision }; // The watch updates `base` behind the dialog.
-    const { lease } = this.base;
-    const content = make('p', {}, 'You can restore the value from the key’s history until that is compacted.');
-    if (!(await choose(`Delete ${visibleKey(this.key)}?`, content, [['delete', 'Delete', 'danger']]))) return;
-    const { revision } = await write('DELETE', '/v1/kv', query).catch((problem) => {
-      throw failure(problem, 'deleted');
-    });
-    this.wrote(ABSENT, revision);
-    this.say('Deleted.', 'good', lease ? '' : undoDeletionButton({ key: this.key }, [revision], this.say.bind(this)));
+  /** Offers to save a value from the history or from a file. The draft ends only once that is saved. */
+  askToReplace(value) {
+    const { stored } = this.versions;
+    const text = textOf(value.bytes) ?? '';
+    const { problem, verdict } = inspect(text && languageOf(this.key, value.type, text), text);
+    return this.replacing('Save', describeChange(stored, value, problem && verdict), () => this.put(value, stored));
   }
 
-  async setTtl() {
-    const amount = make('input', { type: 'number', min: 1, value: 1, required: true, autofocus: true });
-    const unit = make(
-      'select',
-      { 'aria-label': 'Unit' },
-      Object.entries(TTL_UNITS).map(([value, label]) => make('option', { value, selected: value === 'h' }, label)),
-    );
-    const { lease, revision } = this.base;
-    const form = make(
-      'div',
-      { class: 'fields' },
-      make('div', { class: 'tools' }, make('label', {}, 'Delete this key after', amount), unit),
-      lease && make('p', { class: 'quiet' }, `This detaches the key from lease ${lease}.`),
-    );
-    const buttons = [['set', 'Set TTL', 'main'], ...(lease ? [['keep', 'Never expire']] : [])];
-    const choice = await choose(`TTL of ${visibleKey(this.key)}`, form, buttons);
-    if (!choice) return;
-    const expiry = choice === 'set' ? { ttl: `${amount.valueAsNumber}${unit.value}` } : { no_ttl: true };
-    await write('POST', '/v1/kv', { key: this.key, op: 'touch', ...expiry, if_revision: revision }).catch((problem) => {
-      throw failure(problem, 'changed');
-    });
+  replacing(label, content, send) {
+    const { draft } = this.versions;
+    const warning = draft && make('p', { class: 'bad' }, 'This discards your unsaved changes.');
+    const buttons = [['save', label, draft ? 'danger' : 'main']];
+    return { title: this.titleOfSave(), content: [warning, ...content], buttons, send };
   }
 
-  /** Loads a file into the editor, and offers to save it. */
-  async upload() {
+  titleOfSave() {
+    return `${this.versions.stored.revision ? 'Save' : 'Create'} ${visibleKey(this.key)}?`;
+  }
+
+  async askToUpload() {
     const file = await chooseFile();
-    if (!file) return;
+    if (!file) return null;
     const limits = await readLimits();
-    const { values } = await read('/v1/status');
-    const limit = Math.max(limits.value_bytes_max, values?.enabled ? limits.large_value_bytes_max : 0);
-    if (file.size > limit) throw new Error(`${file.name} is too large: the maximum value size is ${size(limit)}.`);
-    if (file.size > limits.value_bytes_max) {
-      await this.uploadLarge(file);
-      return;
+    const limit = Math.max(limits.value_bytes_max, pulse.status?.values?.enabled ? limits.large_value_bytes_max : 0);
+    if (file.size > limit) throw new Error(`${file.name} is too large: the maximum value size is ${size(limit)}`);
+    const type = file.type || 'application/octet-stream';
+    if (file.size <= limits.value_bytes_max) {
+      const value = { bytes: new Uint8Array(await file.arrayBuffer()), type };
+      if (problemOf(value)) throw new Error(problemOf(value));
+      return this.askToReplace(value);
     }
-    this.editor.show(new Uint8Array(await file.arrayBuffer()), file.type || 'application/octet-stream', false);
-    if (!this.saveButton.disabled) await this.save();
+    const { stored } = this.versions;
+    const content = make('p', {}, `${file.name} is ${size(file.size)}. Stay on this page until it is uploaded.`);
+    return this.replacing('Upload', [content], () => void this.uploadLarge(file, type, stored));
   }
 
-  /** Streams a file to the store, unless the key changes meanwhile. The watch then shows the new value. */
-  async uploadLarge(file) {
-    const { revision, lease } = this.base;
-    const title = `${revision ? 'Save' : 'Create'} ${visibleKey(this.key)}?`;
-    const content = make('p', {}, `${file.name} is ${size(file.size)}. Stay on this page until it is uploaded.`);
-    if (!(await choose(title, content, [['save', 'Upload', 'main']]))) return;
-    this.show(this.theirs ?? this.base); // The file replaces any unsaved edit.
-    const headers = { 'Content-Type': file.type || 'application/octet-stream' };
+  askToDelete() {
+    const { key } = this;
+    const { revision, lease } = this.versions.stored;
+    const content = [
+      isClaim({ key, lease }) && make('p', { class: 'bad' }, 'This ends a claim on a lock, an election or a job.'),
+      make('p', {}, 'You can restore the value from the key’s history until that is compacted.'),
+    ];
+    const remove = async () => {
+      const deleted = (await write('DELETE', '/v1/kv', { key, if_revision: revision })).revision;
+      this.receive(ABSENT, deleted, true);
+      this.say('Deleted.', 'good', lease ? '' : undoDeletionButton({ key }, [deleted], this.say.bind(this)));
+    };
+    const send = () => remove().catch((problem) => this.failed(problem, 'deleted'));
+    return { title: `Delete ${visibleKey(key)}?`, content, buttons: [['delete', 'Delete', 'danger']], send };
+  }
+
+  /** No time is suggested, because a second Enter would then have the key deleted. */
+  askForTtl() {
+    const amount = make('input', { type: 'number', min: 1, required: true, autofocus: true });
+    const unit = make('select', { 'aria-label': 'Unit' }, options(TTL_UNITS, 'h'));
+    const { lease, revision } = this.versions.stored;
+    const content = [
+      make('div', { class: 'tools' }, make('label', {}, 'Delete this key after', amount), unit),
+      lease && quiet(`This detaches the key from lease ${lease}.`),
+    ];
+    const buttons = [['set', 'Set TTL', 'main'], ...(lease ? [['keep', 'Never expire']] : [])];
+    const send = async (choice) => {
+      const expiry = choice === 'set' ? { ttl: `${amount.valueAsNumber}${unit.value}` } : { no_ttl: true };
+      await write('POST', '/v1/kv', { key: this.key, op: 'touch', ...expiry, if_revision: revision }).catch((problem) =>
+        CONFLICTS.includes(problem.code) ? this.failed(problem, 'changed') : Promise.reject(problem),
+      );
+    };
+    return { title: `TTL of ${visibleKey(this.key)}`, content, buttons, send };
+  }
+
+  /** Writes a value over the version `old`. If a draft meets a conflict, returns the question that resolves it. */
+  async put({ bytes, type }, old, isDraft = false) {
+    try {
+      const { revision } = await putIfUnchanged(this.key, old, bytes, type);
+      return this.saved({ bytes, type, revision, version: old.version + 1, lease: old.lease }, revision);
+    } catch (problem) {
+      await this.failed(problem, 'saved');
+      if (!CONFLICTS.includes(problem.code)) return null;
+    }
+    const { stored, conflicts } = this.versions;
+    if (stored.revision && equal(stored, { bytes, type })) return this.saved(stored, stored.revision);
+    if (!isDraft || !conflicts) return null;
+    this.say(''); // The note of the conflict says it.
+    return this.askToCompare();
+  }
+
+  /** Streams a file to the store, with the progress on the page, so that leaving the page can cancel it. */
+  async uploadLarge(file, type, { revision, lease }) {
     const query = { key: this.key, if_revision: revision, lease };
-    const response = await this.transfer('PUT', query, file.size, { file, headers }).catch((problem) => {
-      throw failure(problem, 'saved');
-    });
-    const saved = JSON.parse(await response.text()).revision;
-    const now = await this.current();
-    if (!drafts.has(this.key)) this.wrote(now, now.revision);
-    this.seen = Math.max(this.seen, saved);
-    this.say(`Saved as revision ${saved}.`, 'good');
+    this.form.inert = true; // Anything typed now would be discarded.
+    try {
+      const response = await this.transfer('PUT', query, file.size, { file, headers: { 'Content-Type': type } });
+      const saved = JSON.parse(await response.text()).revision;
+      await this.refresh();
+      this.saved(this.versions.stored, saved);
+    } catch (problem) {
+      await this.failed(problem, 'saved');
+    }
+    this.form.inert = false;
+  }
+
+  saved(version, revision) {
+    this.versions.receive(version, revision, true);
+    this.versions.discard();
+    this.say(`Saved as revision ${revision}.`, 'good');
+  }
+
+  async failed(problem, done) {
+    const conflicts = CONFLICTS.includes(problem.code);
+    if (conflicts) await this.refresh();
+    this.say(describeFailure(conflicts ? { message: this.lastChange().toLowerCase() } : problem, done), 'bad');
+  }
+
+  /** Reads the key now, because the watch may lag. If that fails, the watch will deliver it. */
+  async refresh() {
+    const { seen } = this.versions;
+    const version = await this.current().catch(() => null);
+    if (version) this.receive(version, version.revision || seen);
   }
 
   /** Downloads the stored value, without unsaved edits. */
   async download() {
-    const { bytes, large, revision } = this.theirs ?? this.base;
+    const { bytes, large, revision } = this.versions.stored;
     const headers = { 'If-Match': `"${revision}"` };
     const data = large ? await this.transfer('GET', { key: this.key }, large.size, { headers }) : bytes;
     download(this.key.split('/').findLast(Boolean) ?? 'value', data);
@@ -354,12 +358,19 @@ class KeyPage extends Part {
     const progress = (done) => (bar.value = done);
     return transfer(method, query, { ...options, progress, signal: this.ending.signal }).finally(() => bar.remove());
   }
-
-  restore(item) {
-    this.editor.show(bytesOf(item), item.content_type, false);
-    return this.save();
-  }
 }
+
+function describeChange(old, value, warning) {
+  const src = textOf(value.bytes) === null && imageUrl(value.bytes);
+  return [
+    warning ? make('p', { class: 'bad' }, warning) : null,
+    describeType(old, value),
+    src ? make('img', { src, alt: 'The new image' }) : differenceOf(old.revision ? old.bytes : null, value.bytes),
+  ];
+}
+
+const describeType = (old, { type }) =>
+  old.revision > 0 && old.type !== type && make('p', {}, `Type: ${old.type} → ${type}`);
 
 /** Writes a value if the key is still at `revision`. A transaction takes the longer values that etcd's API stores. */
 async function putIfUnchanged(key, { revision, lease }, bytes, type) {
@@ -375,12 +386,6 @@ async function putIfUnchanged(key, { revision, lease }, bytes, type) {
   });
   if (!result.succeeded) throw new Problem(412, { code: 'precondition_failed' });
   return result;
-}
-
-/** The error to show for a failed write of this key. */
-function failure(problem, done) {
-  const conflict = problem.code === 'precondition_failed' && { message: 'another client changed this key' };
-  return new Error(describeFailure(conflict || problem, done));
 }
 
 customElements.define('key-page', KeyPage);

@@ -1,7 +1,7 @@
 // The view of locks, elections and leases.
 
 import { read, readPages, write } from './api.js';
-import { submit } from './dialogs.js';
+import { ask } from './dialogs.js';
 import { Part, button, fill, make, section, table } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
 import { Feed, restAfterScan } from './pulse.js';
@@ -26,9 +26,9 @@ class LocksView extends Part {
 
   async readLocks(limit, signal) {
     const pages = await Promise.all(
-      readable().map((prefix) => readPages('/v1/locks', 'locks', { prefix }, limit, signal)),
+      readable().map((prefix) => readPages('/v1/locks', ['locks'], { prefix }, limit, signal)),
     );
-    const locks = pages.flatMap(({ entries }) => entries);
+    const locks = pages.flatMap((page) => page.locks);
     // Only a leader knows when a lease ends, and the holder is worth showing without that.
     const row = async (lock) => lockRow(lock, await readLease(lock.lease, signal).catch(() => null));
     return {
@@ -38,40 +38,38 @@ class LocksView extends Part {
   }
 
   async readLeases(limit, signal) {
-    const { entries, more } = await readPages('/v1/leases', 'leases', {}, limit, signal);
-    const leases = await Promise.all(entries.map(({ id }) => readLease(id, signal)));
+    const { leases: listed, more } = await readPages('/v1/leases', ['leases'], {}, limit, signal);
+    const leases = await Promise.all(listed.map(({ id }) => readLease(id, signal)));
     return { rows: leases.filter(Boolean).map((lease) => this.leaseRow(lease)), more };
   }
 
   leaseRow(lease) {
     const links = lease.keys.slice(0, KEYS_SHOWN).map((key) => make('a', { href: addressOf(key) }, visibleKey(key)));
     const others = lease.keys_total - links.length;
+    const label = `Revoke lease ${lease.id}`;
     const mayRevoke = lease.keys.every((key) => may('write', key));
-    const end = make(
-      'button',
-      { type: 'button', class: 'danger', 'aria-label': `Revoke lease ${lease.id}`, onclick: () => this.end(lease) },
-      'Revoke…',
-    );
     return [
       lease.id,
       make('code', {}, lease.id),
       `${seconds(lease.expires_in_ms / 1000)} of ${seconds(lease.ttl_ms / 1000)}`,
       [...links.flatMap((link) => [link, ' ']), others > 0 ? `and ${others} more` : ''],
-      mayRevoke ? end : '',
+      mayRevoke ? button('Revoke…', () => this.end(lease), { class: 'danger', 'aria-label': label }) : '',
     ];
   }
 
   async end({ id }) {
-    const lease = await readLease(id, this.ending.signal); // It may have gained keys since it was listed.
-    if (lease) {
-      const warning = `This deletes ${counted(lease.keys_total, 'key')}. Locks that are held with this lease are released.`;
-      await submit(`Revoke lease ${id}?`, [make('p', {}, warning)], [['end', 'Revoke lease', 'danger']], async () => {
+    await ask(`Revoke lease ${id}?`, async () => {
+      const lease = await readLease(id, this.ending.signal); // It may have gained keys since it was listed.
+      if (!lease) throw new Error('This lease has already ended');
+      const warning = `This deletes ${counted(lease.keys_total, 'key')}. Locks held with this lease are released.`;
+      const send = async () => {
         const now = await readLease(id, this.ending.signal);
         if (now?.keys_total > lease.keys_total || now?.keys.some((key) => !lease.keys.includes(key)))
           throw new Error('More keys have been attached to this lease. Reopen this dialog');
-        return now && write('DELETE', `/v1/leases/${id}`);
-      });
-    }
+        if (now) await write('DELETE', `/v1/leases/${id}`);
+      };
+      return { content: make('p', {}, warning), buttons: [['end', 'Revoke lease', 'danger']], send };
+    });
     for (const { feed } of this.lists) feed.refresh();
   }
 }

@@ -2,7 +2,7 @@
 //
 //   main.js       sign-in, routing and health     api.js         requests to the node
 //   session.js    the user's permissions          pulse.js       polls the node every two seconds
-//   keys.js       the keys view, with tree.js, search.js, folder.js, key.js and editor.js
+//   keys.js       the keys view, with tree.js, search.js, folder.js, key.js, drafts.js and editor.js
 //   copy.js       duplicates and renames keys, and undoes a deletion
 //   changes.js    the changes view, and the history of one key
 //   cluster.js    the cluster view, with members.js, alarms.js, charts.js, activity.js and metrics.js
@@ -21,7 +21,8 @@
 
 import { causesOf } from './alarms.js';
 import { Problem, ROOT, token } from './api.js';
-import { make, update } from './elements.js';
+import { closeDialog } from './dialogs.js';
+import { make, quiet, update, withCode } from './elements.js';
 import { addressOf, folderAddress, parseAddress, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
 import { isOperator, loadSession, managesTokens, session, signOut } from './session.js';
@@ -42,6 +43,9 @@ const VIEWS = {
 const RESTRICTED = { backups: isOperator, tokens: managesTokens };
 const SESSION_REST_MS = 10_000;
 const FAILURE_SHOWN_MS = 8000;
+const FIRST_TOKEN =
+  'A new cluster’s first token is in the file that `--bootstrap-token-file` names. ' +
+  'After `raftkv up`, that is `admin-token` in the data directory.';
 
 const main = document.querySelector('main');
 const health = document.querySelector('#health');
@@ -169,17 +173,8 @@ function signIn(problem = '') {
       make('label', {}, 'Token', field),
       make('p', { class: 'note bad', role: 'alert' }, problem),
       make('button', { class: 'main' }, 'Sign in'),
-      make('p', { class: 'quiet' }, 'Ask an administrator for a token. It is stored only in this tab.'),
-      make(
-        'p',
-        { class: 'quiet' },
-        [
-          'A new cluster’s first token is in the file that ',
-          make('code', {}, '--bootstrap-token-file'),
-          ' names. After ',
-        ],
-        [make('code', {}, 'raftkv up'), ', that is ', make('code', {}, 'admin-token'), ' in the data directory.'],
-      ),
+      quiet('Ask an administrator for a token. It is stored only in this tab.'),
+      quiet(withCode(FIRST_TOKEN)),
     ),
   );
   field.focus();
@@ -188,7 +183,7 @@ function signIn(problem = '') {
 /** Returns to the sign-in form without reloading the page, which would discard unsaved edits. */
 function endSession() {
   token.forget();
-  for (const dialog of document.querySelectorAll('dialog')) dialog.close();
+  closeDialog();
   warning.hidden = document.querySelector('#leave').hidden = true;
   Object.assign(health, { className: '', title: '', textContent: '' });
   subject = 'Sign in';

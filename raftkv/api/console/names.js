@@ -1,6 +1,7 @@
 // Keys as text. Those that came through etcd's API may be any bytes, and the API has them in base64. In a string, a
 // byte that is not UTF-8 is a lone surrogate: U+DC80 to U+DCFF, as in Python.
 
+import { make, textField } from './elements.js';
 import { visible } from './values.js';
 
 const CHARACTER = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[\x80-\xff]/g;
@@ -51,9 +52,14 @@ export function visibleKey(key) {
     .replace(STRAY_SPACES, (spaces) => '␣'.repeat(spaces.length));
 }
 
-/** Returns a warning if a name that the user has typed has characters that are easy to miss. */
-export const nameWarning = (name) =>
-  visibleKey(name) === name ? '' : `This name has stray spaces or invisible characters: ${visibleKey(name)}`;
+/** Returns a dialog's field for a key's name, and a warning that appears if it has characters that are easy to miss. */
+export function nameField(value) {
+  const warning = make('p', { class: 'note tight', role: 'status' });
+  const oninput = ({ target: { value: name } }) =>
+    (warning.textContent =
+      visibleKey(name) === name ? '' : `This name has stray spaces or invisible characters: ${visibleKey(name)}`);
+  return [textField({ value, size: 40, required: true, autofocus: true, oninput }), warning];
+}
 
 function fromBase64(encoded) {
   return atob(encoded).replace(CHARACTER, (sequence) => {

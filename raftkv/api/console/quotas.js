@@ -1,8 +1,8 @@
 // The quotas, with a bar for each limit. An administrator of every key can edit them.
 
 import { read, write, writeJson } from './api.js';
-import { submit } from './dialogs.js';
-import { Part, bar, button, fill, make, section, table } from './elements.js';
+import { ask } from './dialogs.js';
+import { Part, bar, button, fill, make, options, section, table, textField } from './elements.js';
 import { visibleKey } from './names.js';
 import { Feed } from './pulse.js';
 import { isAdministrator, managesTokens } from './session.js';
@@ -64,6 +64,11 @@ class QuotaList extends Part {
   }
 
   async edit(kind, quota = null) {
+    await ask(quota ? `Quota of ${ownerOf(quota)}` : `New ${kind} quota`, () => this.form(kind, quota));
+    await this.feed.refresh();
+  }
+
+  async form(kind, quota) {
     const owner = quota ? null : await ownerField(kind);
     const fields = Object.entries(LIMITS[kind]).map(([what, label]) => limitField(what, label, quota?.[`${what}_max`]));
     if (quota) fields[0].element.querySelector('input').autofocus = true;
@@ -72,7 +77,7 @@ class QuotaList extends Part {
       ...fields.map(({ element }) => element),
     ];
     const buttons = [['save', 'Save', 'main'], ...(quota ? [['remove', 'Remove the quota', 'danger']] : [])];
-    await submit(quota ? `Quota of ${ownerOf(quota)}` : `New ${kind} quota`, content, buttons, async (choice) => {
+    const send = async (choice) => {
       const name = quota ? quota[kind] : owner.value;
       const [path, query] =
         kind === 'prefix'
@@ -84,12 +89,12 @@ class QuotaList extends Part {
         throw new Error(
           quota ? 'This quota was changed by another client. Reopen it' : `This ${kind} already has a quota. Edit it`,
         );
-      if (choice === 'remove') return write('DELETE', path, query);
       const limits = fields.map(({ entry }) => entry());
-      if (limits.every(([, limit]) => limit === null)) throw new Error('Enter at least one limit');
-      return writeJson('PUT', path, query, Object.fromEntries(limits));
-    });
-    await this.feed.refresh();
+      if (choice === 'remove') await write('DELETE', path, query);
+      else if (limits.every(([, limit]) => limit === null)) throw new Error('Enter at least one limit');
+      else await writeJson('PUT', path, query, Object.fromEntries(limits));
+    };
+    return { content, buttons, send };
   }
 }
 
@@ -97,25 +102,22 @@ const ownerOf = ({ token, name, prefix }) => (token ? `token ${name ?? token}` :
 
 async function ownerField(kind) {
   // A forgotten prefix must not limit every key.
-  if (kind === 'prefix') return make('input', { required: true, autofocus: true, spellcheck: 'false' });
+  if (kind === 'prefix') return textField({ required: true, autofocus: true });
   const { tokens } = await read('/v1/tokens');
-  const options = tokens.map(({ id, name }) => make('option', { value: id }, `${name} (${id})`));
-  return make('select', { required: true, autofocus: true }, make('option', { value: '' }, 'Choose…'), options);
+  const choices = tokens.map(({ id, name }) => make('option', { value: id }, `${name} (${id})`));
+  return make('select', { required: true, autofocus: true }, make('option', { value: '' }, 'Choose…'), choices);
 }
 
 /** A size appears in the largest unit that divides it, so that saving it unchanged rounds nothing. */
 function limitField(what, label, limit) {
   const isSize = what === 'bytes';
-  const factor = isSize ? Object.values(UNITS).find((each) => (limit || UNITS.MiB) % each === 0) : 1;
-  const value = limit == null ? null : limit / factor;
+  const name = isSize ? Object.keys(UNITS).find((each) => (limit || UNITS.MiB) % UNITS[each] === 0) : 'bytes';
+  const value = limit == null ? null : limit / UNITS[name];
   const amount = make('input', { type: 'number', min: 0, step: isSize ? 'any' : 1, placeholder: 'no limit', value });
-  const units = Object.entries(UNITS).map(([name, each]) =>
-    make('option', { value: each, selected: each === factor }, name),
-  );
-  const unit = make('select', { 'aria-label': 'Unit', hidden: !isSize }, units);
+  const unit = make('select', { 'aria-label': 'Unit', hidden: !isSize }, options(Object.keys(UNITS), name));
   return {
     element: make('div', { class: 'tools' }, make('label', {}, label, amount), unit),
-    entry: () => [`${what}_max`, amount.value === '' ? null : Math.round(amount.value * unit.value)],
+    entry: () => [`${what}_max`, amount.value === '' ? null : Math.round(amount.value * UNITS[unit.value])],
   };
 }
 

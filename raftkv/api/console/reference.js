@@ -74,21 +74,24 @@ function requestForm(method, path, { summary, parameters, requestBody }, signal)
   const example = content?.example != null && button('Example', () => (body.value = textOf(content.example)));
   const output = make('div');
   let sending = null;
-  const onclick = () => {
+  const stop = button('Stop', () => sending.abort(), { hidden: true });
+  const onclick = async () => {
     if (!fields.every(({ input }) => input.reportValidity())) return;
     sending?.abort();
-    sending = new AbortController();
+    const own = (sending = new AbortController());
+    stop.hidden = false;
     const given = { path: {}, query: {}, header: {} };
     for (const { name, in: place, input } of fields) if (input.value) given[place][name] = input.value;
     const target = path.replace(/\{(\w+)\}/g, (_, name) => encodeURIComponent(given.path[name]));
     output.replaceChildren(make('pre', { tabindex: 0 }));
-    show(output.firstChild, method, target, given.query, {
+    await show(output.firstChild, method, target, given.query, {
       headers: given.header,
       body: body?.value ? new Blob([body.value]) : null,
-      signal: AbortSignal.any([signal, sending.signal]),
+      signal: AbortSignal.any([signal, own.signal]),
     });
+    if (sending === own) stop.hidden = true;
   };
-  const buttons = make('div', { class: 'buttons' }, button('Send', onclick, { class: 'main' }), example);
+  const buttons = make('div', { class: 'buttons' }, button('Send', onclick, { class: 'main' }), stop, example);
   return make('div', { class: 'form' }, fields.length > 0 && list, body, buttons, output);
 }
 
@@ -110,7 +113,8 @@ async function show(output, method, path, query, options) {
     output.append('\n\nThe rest is not shown.');
     await reader.cancel();
   } catch (error) {
-    output.append(`\n${error.message}.${method === 'GET' ? '' : ' It is unknown whether the request was applied.'}`);
+    const reason = options.signal.aborted ? 'Stopped' : error.message;
+    output.append(`\n${reason}.${method === 'GET' ? '' : ' It is unknown whether the request was applied.'}`);
   }
 }
 

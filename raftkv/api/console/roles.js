@@ -1,8 +1,8 @@
 // The custom roles, and the grants of which both roles and tokens consist.
 
 import { read, write, writeJson } from './api.js';
-import { submit } from './dialogs.js';
-import { Part, button, fill, make, section, table } from './elements.js';
+import { ask } from './dialogs.js';
+import { Part, button, fill, make, options, quiet, section, table, textField } from './elements.js';
 import { visibleKey } from './names.js';
 import { Feed } from './pulse.js';
 import { isAdministrator } from './session.js';
@@ -16,13 +16,8 @@ class RoleList extends Part {
   begin(signal) {
     this.feed = new Feed('The roles', signal, () => this.load(signal));
     this.table = table('Roles', ['Name', 'Grants', 'Action']);
-    const hint = make(
-      'p',
-      { class: 'quiet' },
-      'A team needs a role, a token with that role, and ',
-      make('a', { href: '#/usage' }, 'quotas'),
-      '.',
-    );
+    const quotas = make('a', { href: '#/usage' }, 'quotas');
+    const hint = quiet('A team needs a role, a token with that role, and ', quotas, '.');
     this.replaceChildren(section('Roles', [button('New role', () => this.edit())], hint, this.feed.note, this.table));
   }
 
@@ -43,40 +38,38 @@ class RoleList extends Part {
   }
 
   async edit(existing = null) {
-    const name = make('input', { required: true, autofocus: true, autocomplete: 'off', spellcheck: 'false' });
+    const name = textField({ required: true, autofocus: true });
     const before = this.roles?.get(existing);
     const grants = new GrantFields([...PREFIX_ROLES, 'operator'], before);
     const first = existing
       ? make('p', {}, 'A change applies immediately to every token with this role.')
       : make('label', {}, 'Name', name);
-    await submit(
-      existing ? `Role ${existing}` : 'New role',
-      [first, grants.element],
-      [['save', 'Save', 'main']],
-      async () => {
-        const chosen = existing ?? name.value.trim();
-        await this.load(this.ending.signal);
-        if (JSON.stringify(this.roles.get(chosen)) !== JSON.stringify(before))
-          throw new Error(
-            existing ? 'This role was changed by another client. Reopen it' : 'A role with this name already exists',
-          );
-        return writeJson('PUT', pathOf(chosen), {}, { grants: grants.value });
-      },
-    );
+    const send = async () => {
+      const chosen = existing ?? name.value.trim();
+      await this.load(this.ending.signal);
+      if (JSON.stringify(this.roles.get(chosen)) !== JSON.stringify(before))
+        throw new Error(
+          existing ? 'This role was changed by another client. Reopen it' : 'A role with this name already exists',
+        );
+      await writeJson('PUT', pathOf(chosen), {}, { grants: grants.value });
+    };
+    const content = [first, ...grants.content];
+    await ask(existing ? `Role ${existing}` : 'New role', { content, buttons: [['save', 'Save', 'main']], send });
     await this.feed.refresh();
   }
 
   async delete(name) {
-    const { tokens } = await read('/v1/tokens');
-    const users = tokens.filter(
-      ({ grants, user }) => grants.some(({ role }) => role === name) || user?.roles.includes(name),
-    );
-    const text = users.length
-      ? `Tokens with this role: ${users.map((token) => token.name).join(', ')}.`
-      : 'No tokens have this role.';
-    await submit(`Delete the role ${name}?`, [make('p', {}, text)], [['delete', 'Delete', 'danger']], () =>
-      write('DELETE', pathOf(name)),
-    );
+    await ask(`Delete the role ${name}?`, async () => {
+      const { tokens } = await read('/v1/tokens');
+      const users = tokens.filter(
+        ({ grants, user }) => grants.some(({ role }) => role === name) || user?.roles.includes(name),
+      );
+      const text = users.length
+        ? `Tokens with this role: ${users.map((token) => token.name).join(', ')}.`
+        : 'No tokens have this role.';
+      const send = async () => void (await write('DELETE', pathOf(name)));
+      return { content: make('p', {}, text), buttons: [['delete', 'Delete', 'danger']], send };
+    });
     await this.feed.refresh();
   }
 }
@@ -90,16 +83,8 @@ export class GrantFields {
   constructor(roles, grants = [{}]) {
     this.roles = roles;
     this.rows = make('div', { class: 'fields' });
-    this.element = make(
-      'div',
-      { class: 'fields' },
-      this.rows,
-      make(
-        'div',
-        {},
-        button('Add a grant', () => this.add({})),
-      ),
-    );
+    const add = button('Add a grant', () => this.add({}));
+    this.content = [this.rows, make('div', {}, add)];
     grants.forEach((grant) => this.add(grant));
   }
 
@@ -111,7 +96,7 @@ export class GrantFields {
       prefix.disabled = scope.hidden || everyKey.checked;
       if (everyKey.checked) prefix.value = '';
     };
-    const prefix = make('input', { value, required: true, spellcheck: 'false' });
+    const prefix = textField({ value, required: true });
     const everyKey = make('input', { type: 'checkbox', checked: value === '', onchange });
     const scope = make(
       'div',
@@ -119,18 +104,9 @@ export class GrantFields {
       make('label', {}, 'Prefix', prefix),
       isAdministrator() && make('label', {}, everyKey, 'Every key'),
     );
-    const role = make(
-      'select',
-      { onchange },
-      this.roles.map((name) => make('option', { selected: name === grant.role }, name)),
-    );
-    const row = make(
-      'div',
-      { class: 'tools' },
-      make('label', {}, 'Role', role),
-      scope,
-      button('Remove', () => row.remove()),
-    );
+    const role = make('select', { onchange }, options(this.roles, grant.role));
+    const remove = button('Remove', () => row.remove());
+    const row = make('div', { class: 'tools' }, make('label', {}, 'Role', role), scope, remove);
     onchange();
     this.rows.append(row);
   }

@@ -1,7 +1,7 @@
 // The tree of keys, split at slashes. A folder loads its rows when it is opened, a page at a time, so the number of
 // keys does not matter.
 
-import { readKeys } from './api.js';
+import { readFolder } from './api.js';
 import { Part, make, ttlBadge } from './elements.js';
 import { addressOf, folderAddress, visibleKey } from './names.js';
 import { Feed } from './pulse.js';
@@ -34,18 +34,10 @@ class Folder {
   }
 
   async read(count) {
-    const entries = [];
-    const items = [];
-    let cursor = null;
-    do {
-      const limit = count - entries.length;
-      const page = await readKeys({ prefix: this.prefix, delimiter: '/', limit, cursor });
-      entries.push(...page.keys.map((key) => [key, false]), ...page.prefixes.map((prefix) => [prefix, true]));
-      items.push(...page.items);
-      cursor = page.next_cursor;
-    } while (cursor && entries.length < count);
+    const { items, prefixes, more } = await readFolder({ prefix: this.prefix, keys_only: true }, count);
+    const entries = [...items.map(({ key }) => [key, false]), ...prefixes.map((prefix) => [prefix, true])];
     entries.sort(([one], [other]) => (one < other ? -1 : 1));
-    this.show(entries, Boolean(cursor));
+    this.show(entries, more);
     for (const { key, lease } of items) {
       const label = this.rows.get(key).firstChild;
       if (!lease) label.firstElementChild?.remove();
@@ -54,7 +46,7 @@ class Folder {
   }
 
   /** `entries` has pairs of a name and whether it is a folder. Rows that stay keep their element and their state. */
-  show(entries, hasMore) {
+  show(entries, hasMore = false) {
     const names = [...this.rows.keys()];
     const same = names.length === entries.length && names.every((name, at) => name === entries[at][0]);
     if (same && hasMore === this.list.contains(this.more)) return;
@@ -66,15 +58,11 @@ class Folder {
 
   row(name, isFolder) {
     const label = visibleKey(name.slice(this.prefix.length) || name);
-    const row = isFolder ? folderRow(name, label, this.level) : rowOf(label, this.level, 'key', () => show(name));
-    row.fullName = name;
-    return row;
+    const show = () => (location.hash = addressOf(name));
+    const row = isFolder ? folderRow(name, label, this.level) : rowOf(label, this.level, 'key', show);
+    return Object.assign(row, { fullName: name });
   }
 }
-
-const show = (key) => {
-  location.hash = addressOf(key);
-};
 
 const isOpen = (row) => row.getAttribute('aria-expanded') === 'true';
 
@@ -131,10 +119,7 @@ export class KeyTree extends Part {
   /** For a token that may read only some prefixes: each of them is a folder. */
   async loadPrefixes(prefixes) {
     const first = this.root.list.hidden; // until a load has succeeded
-    this.root.show(
-      prefixes.map((prefix) => [prefix, true]),
-      false,
-    );
+    this.root.show(prefixes.map((prefix) => [prefix, true]));
     const rows = [...this.root.rows.values()];
     await Promise.all(rows.map((row) => (first ? setOpen(row, true) : isOpen(row) && row.folder.load())));
   }

@@ -3,7 +3,7 @@
 // Counting folders reads every key, so it happens only on request. The other two tables follow the node.
 
 import { read } from './api.js';
-import { Part, bar, button, fill, make, section, table } from './elements.js';
+import { Part, bar, button, fill, make, section, table, textField } from './elements.js';
 import { visibleKey } from './names.js';
 import { Feed, pulse } from './pulse.js';
 import { readable, scopeNote } from './session.js';
@@ -19,12 +19,7 @@ class UsageView extends Part {
   begin(signal) {
     this.earlier = null; // the previous reading of the clients, for rates
     this.path = readable()[0] ?? '';
-    this.field = make('input', {
-      value: this.path,
-      placeholder: 'every key',
-      autocomplete: 'off',
-      spellcheck: 'false',
-    });
+    this.field = textField({ value: this.path, placeholder: 'every key' });
     this.total = make('p', { class: 'quiet', role: 'status' });
     this.folders = table('Largest folders', ['Folder', 'Keys', 'Size', 'Share']);
     this.clients = table('Clients', [

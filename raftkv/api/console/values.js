@@ -85,6 +85,15 @@ export function jsonProblem(text) {
   }
 }
 
+/** Says why a value can't be saved, or returns ''. */
+export function problemOf({ bytes, type }) {
+  if (/[^ -~]/.test(type)) return 'The content type must be printable ASCII.';
+  if (!isJsonType(type)) return '';
+  const text = textOf(bytes);
+  const error = text === null ? 'these bytes are not text' : jsonProblem(text);
+  return error && `Not valid JSON: ${error}`;
+}
+
 /** Indents JSON. Works on its tokens, because parsing would change large numbers. */
 export function indent(json) {
   const tokens = json.match(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
