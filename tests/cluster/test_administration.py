@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -136,7 +137,7 @@ def test_every_write_of_the_client_takes_a_lifetime(cluster):
             (client.put_json, "r/k", 1),
             (client.append, "r/k", "1"),
             (client.incr, "r/k"),
-            (client.touch, "r/k"),
+            (partial(client.touch, no_ttl=True), "r/k"),
             (client.delete, "r/k"),
             (client.delete_prefix, "r/"),
             (client.txn, (), [Increment("r/n", ttl_s=600), Append("r/log", "a", timedelta(hours=1))]),

@@ -33,7 +33,13 @@ CORRECTED: dict[str, list[str]] = {
     "operations": [],
     "without a quorum": [],
     "limits": [],
-    "commands": [r"^backup export .* > stdout > length > "],  # An export ends with its checksum.
+    "commands": [
+        r"^backup export .* > stdout > length > ",  # An export ends with its checksum.
+        # An undo needs --yes in a script. A pipe gets whole values, and with --keys-only nothing but keys.
+        r"> undo > .* --yes ",
+        r"^kv list > stdout > .*…",
+        r"^kv list c/ --keys-only > stdout",
+    ],
     "library": [r"^c\.export_lines\(.* > returns > 0 > "],  # Its first line announces that.
 }
 # What the workload does not reach, and why. The tests below require everything else of the latest release.
