@@ -2,7 +2,7 @@
 
 The cluster starts on the latest release, and is upgraded node by node. On the way, it loses two leaders while
 it runs both builds. Then each round injects every fault once, in the seed's order. The oracles are in
-`tests/model/queue_history.py`.
+`tests/model/queue_history.py`. After the upgrade, the manual's order example runs too (`orders.py` there).
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from raftkv.client import SyncClient
+from raftkv.client import QueueStats, SyncClient
 from tests.model.history import Violation
+from tests.model.orders import SHIPMENTS, check_orders
 from tests.model.queue_clients import LARGE_BYTES, LOOP_TTL_S, QUEUE, name_of, value_of
 from tests.model.queue_history import Event, check_drained, check_finished, check_idle
 from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, checkout
@@ -49,6 +50,7 @@ class QueueCampaign:
         self._hold = self._directory / "hold"
         self._rng = Random(seed)
         self._clients: dict[str, subprocess.Popen[bytes]] = {}
+        self._shop: dict[str, subprocess.Popen[bytes]] = {}
         self._own_events: list[Event] = []
         self._rolled_back = (0.0, 0.0)
 
@@ -61,7 +63,7 @@ class QueueCampaign:
         faults = [self._kill_leader, self._pause_leader, self._kill_all, self._pause_all]
         faults += [self._disturb_workers, self._fill_quota]
         plan = [self._upgrade_partly, self._kill_leader, self._pause_leader]
-        plan += [self._upgrade, *self._rng.sample([*faults, self._restore], len(faults) + 1)]
+        plan += [self._upgrade, self._open_shop, *self._rng.sample([*faults, self._restore], len(faults) + 1)]
         while plan or time.monotonic() < ends:
             plan = plan or self._rng.sample(faults, len(faults))
             fault = plan.pop(0)
@@ -72,17 +74,42 @@ class QueueCampaign:
             self._check_wakeups()
         self.kill("produce")
         self._await_drained()
+        orders = self._check_shop()
         self.kill()
         dead = [name_of(job.value) for job in self._admin.queue(QUEUE).jobs("dead")]
         check_drained(self._events(), dead, self._rolled_back)
         repeats = check_finished(self._events(), dead, self._rolled_back)
-        return Counter(event.kind for event in self._events()) + Counter(dead=len(dead)) + repeats
+        return Counter(event.kind for event in self._events()) + Counter(dead=len(dead)) + repeats + orders
 
     def _upgrade_partly(self) -> None:
         self._restart_on(self._latest, TODAY, self._latest)
 
     def _upgrade(self) -> None:
         self._restart_on(TODAY, TODAY, TODAY)
+
+    def _open_shop(self) -> None:
+        for role in ("sell", "sell", "send", "send"):
+            name = f"{role}_{self._rng.randrange(10**9)}"
+            self._shop[name] = self._spawn(TODAY, "orders", role, name, f"{name}.orders")
+
+    def _kill_shop(self, role: str = "") -> None:
+        for name in [name for name in self._shop if name.startswith(role)]:
+            process = self._shop.pop(name)
+            process.kill()
+            process.wait()
+
+    def _check_shop(self) -> Counter[str]:
+        self._kill_shop("sell")
+        shipments = self._admin.queue(SHIPMENTS)
+        wait_until(lambda: shipments.stats() == QueueStats(0, 0, 0, 0), "every shipment")
+        events = self._read("*.orders")
+        keys = {
+            item.key: item.value.decode()
+            for folder in ("stock", "orders", "shipped")
+            for item in self._admin.list(f"shop/{folder}/")
+        }
+        check_orders(events, keys, self._rolled_back)
+        return Counter(f"order {event.kind}" for event in events)
 
     def _restart_on(self, *builds: Build) -> None:
         for name, build in zip(self._cluster.names, builds, strict=True):
@@ -135,6 +162,8 @@ class QueueCampaign:
         self._await_progress()
         self.kill("work")
         self._start_workers()
+        self._kill_shop()
+        self._open_shop()
 
     def _fill_quota(self) -> None:
         """The backlog is large enough to be offloaded."""
@@ -175,7 +204,8 @@ class QueueCampaign:
             check_idle(self._events(), self._named("work"), before & ready(), since)
 
     def _await_progress(self) -> None:
-        """Waits until every producer has added a job, and every worker has completed one."""
+        """Waits until every producer has added a job, every worker has completed one, and a shop that is open
+        has accepted an order."""
         since = time.monotonic()
 
         def has_progressed() -> bool:
@@ -186,7 +216,11 @@ class QueueCampaign:
             }
             return done >= set(self._clients)
 
+        def has_sold() -> bool:
+            return any(each.at > since and each.kind == "accepted" for each in self._read("*.orders"))
+
         wait_until(has_progressed, "progress of every client")
+        wait_until(lambda: not self._shop or has_sold(), "an accepted order")
 
     def _await_drained(self) -> None:
         wait_until(
@@ -194,9 +228,12 @@ class QueueCampaign:
         )
 
     def _events(self) -> list[Event]:
-        files = self._directory.glob("*.events")
+        return self._own_events + self._read("*.events")
+
+    def _read(self, pattern: str) -> list[Event]:
+        files = self._directory.glob(pattern)
         lines = [line.split() for file in files for line in file.read_text().split("\n")[:-1]]
-        return self._own_events + [
+        return [
             Event(float(at), client, kind, job, *map(int, token)) for at, client, kind, job, *token in lines
         ]
 
@@ -209,19 +246,23 @@ class QueueCampaign:
     def _start(self, role: str, *builds: Build) -> None:
         for build in builds:
             name = f"{role}_{self._rng.randrange(10**9)}"
-            command = build.python("-m", "tests.model.queue_clients", role, name, *self._cluster.api_urls())
-            with (
-                (self._directory / f"{name}.events").open("w") as events,
-                (self._directory / f"{name}.log").open("w") as log,
-            ):
-                self._clients[name] = subprocess.Popen(
-                    command, stdout=events, stderr=log, env=os.environ | {"QUEUE_HOLD": str(self._hold)}
-                )
+            self._clients[name] = self._spawn(build, "queue_clients", role, name, f"{name}.events")
+
+    def _spawn(self, build: Build, module: str, role: str, name: str, output: str) -> subprocess.Popen[bytes]:
+        command = build.python("-m", f"tests.model.{module}", role, name, *self._cluster.api_urls())
+        with (
+            (self._directory / output).open("w") as events,
+            (self._directory / f"{name}.log").open("w") as log,
+        ):
+            return subprocess.Popen(
+                command, stdout=events, stderr=log, env=os.environ | {"QUEUE_HOLD": str(self._hold)}
+            )
 
     def _named(self, role: str) -> list[str]:
         return [name for name in self._clients if name.startswith(role)]
 
     def kill(self, role: str = "") -> None:
+        self._kill_shop(role)
         for name in self._named(role):
             self._own_events.append(Event(time.monotonic(), name, "killed", "-"))
             process = self._clients.pop(name)

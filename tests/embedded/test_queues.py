@@ -290,8 +290,8 @@ def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_p
     assert run("list", "mail") == before, "a command that can't be executed costs no attempt"
     run("work", "mail", "--count", "1", "--", sys.executable, "-c", "")
     run("put", "mail", "another")
-    run("delete", "mail", "2")
-    assert "has no job 2" in run("delete", "mail", "2", code=3)
+    run("delete", "mail", "2", "--yes")
+    assert "has no job 2" in run("delete", "mail", "2", "--yes", code=3)
     assert run("list", "mail") == "id\tstate\tattempts\tvalue\terror\n"
 
 

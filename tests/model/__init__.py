@@ -10,6 +10,7 @@
     workload.py   the random clients, and the liveness and conservation checks that end a run
     library.py    clients that use raftkv's Python client
     patient.py    clients that retry until they have a response, for restarts and upgrades
+    orders.py     the manual's order example and its oracle, for the queue nemesis
 
 `tests/sim/program` runs the workload in virtual time, and `tests/campaigns/nemesis.py` runs it on real nodes.
 Both reach the nodes only through their wire protocols.

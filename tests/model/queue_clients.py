@@ -22,7 +22,8 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from raftkv.client import Client, ClientError, Job, LockLost, SyncClient
+import raftkv.client
+from raftkv.client import Client, ClientError, Compare, Job, LockLost, SyncClient
 
 QUEUE = "shop/mail"
 TTL_S = 3.0
@@ -48,9 +49,15 @@ def name_of(value: bytes) -> str:
 
 
 async def produce(client: Client, name: str, rng: Random, report: Report) -> None:
-    """Adds some jobs concurrently, so that they share a request. Some are delayed, and some put twice."""
+    """Adds some jobs concurrently, so that they share a request. Some are delayed, some put twice, and
+    some are a step of a transaction, whose comparison may fail."""
     queue, numbers = client.queue(QUEUE), itertools.count()
     has_options = "delay_s" in inspect.signature(queue.put).parameters
+
+    async def enqueue(holds: bool, value: bytes, delay_s: float = 0, **options: str) -> int | None:
+        compare = Compare(f"{QUEUE}/closed", "exists", "==", not holds)
+        result = await client.txn([compare], [raftkv.client.Enqueue(QUEUE, value, delay_s)], **options)
+        return result.responses[0]["id"] if result.succeeded else None
 
     async def add(number: int) -> None:
         job = f"{name}-{number}-{LARGE_BYTES if number % 40 == 3 else rng.choice((30, 2_000))}"
@@ -61,12 +68,18 @@ async def produce(client: Client, name: str, rng: Random, report: Report) -> Non
             report("delaying", job)
         if has_options and rng.random() < 0.3:
             options["idempotency_key"] = job
+        put = queue.put
+        if hasattr(raftkv.client, "Enqueue") and rng.random() < 0.25:
+            put = partial(enqueue, rng.random() < 0.8)
         for is_repeat in (False, True) if "idempotency_key" in options else (False,):
             if is_repeat:
                 await asyncio.sleep(rng.choice((0, 0.5)))
                 report("repeating", job)
             try:
-                ids.add(await queue.put(value_of(job), **options))
+                if (job_id := await put(value_of(job), **options)) is None:
+                    outcomes.add("not_applied")
+                    continue
+                ids.add(job_id)
                 report("added" if len(ids) == 1 else "duplicated", job)
             except ClientError as error:
                 outcomes.add(error.outcome)

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from raftkv.backup.tiered.offload import Marks
-from raftkv.client import Client, ClientError
+from raftkv.client import Client, ClientError, QueueStats
 from raftkv.client.queue_protocol import QueueRequests
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import queues as commands
@@ -96,6 +96,8 @@ class QueueWorld(World):
         later = [(job.state, job.attempts) async for job in client.queue("later").jobs()]
         if later != [("delayed", 0)]:
             raise Violation("delay lost", f"a job that was delayed for a day is {later}")
+        if (stats := await client.queue(QUEUE).stats()) != QueueStats(0, 0, 0, len(dead)):
+            raise Violation("wrong backlog", f"{stats}, but only {len(dead)} dead letters are left")
 
     def _check_wakeups(self) -> None:
         for _ in range(4):
