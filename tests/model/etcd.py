@@ -75,7 +75,7 @@ class Etcd(Protocol):
             case store.Lock(ttl_s=ttl_s):
                 return not ttl_s
         unknown = store.Append | store.Increment | store.Replace | store.Fenced | store.ListChanges
-        return not isinstance(operation, unknown)
+        return not isinstance(operation, unknown | store.Enqueue)
 
     async def request(self, operation: Operation, attempt: Attempt) -> Response:
         request: Any = _request(operation)

@@ -18,6 +18,7 @@ from tests.model.store import (
     Append,
     Compact,
     Delete,
+    Enqueue,
     Fenced,
     Get,
     Grant,
@@ -234,6 +235,8 @@ def _step_json(step: Step) -> Json:
             return {"append": {"key": key, "value": value}}
         case Increment(key, by):
             return {"incr": {"key": key, "by": by}}
+        case Enqueue(queue, value):
+            return {"enqueue": {"queue": queue, "value": value}}
         case Delete(keys, limit, previous):
             return {"delete": _range(keys) | {"prev": previous} | ({"limit": limit} if limit else {})}
     return {"txn": transaction_json(step)}
@@ -292,6 +295,8 @@ def step_result(step: Step, body: Any) -> Result:
             return {"length": body["length"]}
         case Increment():
             return {"value": body["value"]}
+        case Enqueue():
+            return {"id": body["id"]}
         case Delete(keys, _, previous):
             result = {"deleted": body["deleted"]} | ({} if keys.is_key else {"more": body["more"]})
             if previous:

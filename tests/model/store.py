@@ -92,6 +92,14 @@ class Increment:
 
 
 @dataclass(frozen=True, slots=True)
+class Enqueue:
+    """Adds a job to a queue. It is only a step of a transaction."""
+
+    queue: str
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
 class Delete:
     """Deletes the first `limit` keys of the range, or all of them if `limit` is 0."""
 
@@ -145,7 +153,7 @@ class Revoke:
     lease: int
 
 
-Step = Get | Put | Append | Increment | Delete | Transaction
+Step = Get | Put | Append | Increment | Enqueue | Delete | Transaction
 Atomic = Step | Replace | Fenced | Revoke
 
 
@@ -231,6 +239,10 @@ def _run(operation: Atomic, before: State, state: State, revision: int) -> Resul
             old = state.get(key, _absent(key))
             write(key, str(int(old.value or 0) + by), old.lease)
             return {"value": int(state[key].value)}
+        case Enqueue(queue, value):
+            job_id = _run(Increment(f"{queue}/last", 1), before, state, revision)["value"]
+            write(f"{queue}/jobs/{job_id:012}", value, 0)
+            return {"id": job_id}
         case Delete(keys, limit):
             deleted = [state.pop(item.key) for item in select(state, keys)[: limit or None]]
             return {"deleted": len(deleted), "previous": deleted, "more": bool(select(state, keys))}

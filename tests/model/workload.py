@@ -27,6 +27,7 @@ from tests.model.store import (
     Compact,
     Compare,
     Delete,
+    Enqueue,
     Fenced,
     Get,
     Grant,
@@ -223,6 +224,7 @@ class KeyClient(Writer):
             lambda: Transaction(success=tuple(Put(name, self.value()) for name in rng.sample(KEYS, 14))): 1,
             lambda: Transaction(success=tuple(Put(key, "") for key in BULK_KEYS)): 0.5,
             lambda: Delete(Range.prefix("bulk/")): 0.5,
+            lambda: Delete(Range.prefix("q/jobs/")): 0.3,
         }
         return rng.choices(list(choices), list(choices.values()))[0]()
 
@@ -250,6 +252,9 @@ class KeyClient(Writer):
                 return self._get()
             if roll < 0.55 and self.rest in self.protocols:
                 return Append(keys.pop(), self.value())
+            if 0.8 < roll <= 0.9 and self.rest in self.protocols:
+                # The increment fetches the counter. Only a simulated node offloads so short a value.
+                return Transaction(success=(Increment("q/last", 0), Enqueue("q", self.value())))
             if roll > 0.9:
                 return Delete(Range.key(keys.pop()), previous=rng.random() < 0.5)
             return Put(keys.pop(), self.value(), previous=rng.random() < 0.3)
