@@ -48,7 +48,7 @@ class BackupSettings(NamedTuple):
     @classmethod
     def of(cls, url: str, key_file: Path | None) -> BackupSettings:
         """Takes the remaining settings from the environment."""
-        return cls(url, key_file and key_file_argument(key_file), _variables_for(url))
+        return cls(url, key_file_argument(key_file) if key_file else None, _variables_for(url))
 
 
 def key_file_argument(path: Path) -> str:

@@ -91,6 +91,20 @@ def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
         return result.stderr
 
     up("--snapshots=store", "--backup-key-file=key", "--", "--encrypt-data-dir")
+    restore = (
+        "backup",
+        "restore",
+        "--from=store",
+        "--backup-key-file=key",
+        "--data-dir=restored",
+        "--nodes=1",
+    )
+    restored = raftkv(*restore, f"--base-port={port}")
+    _, _, advice = restored.stdout.partition("Start it with: raftkv up")
+    assert "--encrypt-data-dir" in advice
+    assert raftkv("up", "-d", *advice.split()).returncode == 0
+    raftkv("down", "--data-dir=restored")
+
     reason = up(code=1)
     assert "--no-encrypt-data-dir" in reason
     assert "go after `--`" in reason

@@ -49,7 +49,7 @@ from raftkv.config.load import Config, load
 from raftkv.kv.machine import Machine
 from raftkv.model import Member
 from raftkv.node.copies import Original, addresses_of
-from raftkv.node.restore import Revisions
+from raftkv.node.restore import Revisions, keys_for
 from raftkv.restore.locations import new_store_url
 from raftkv.restore.restore import NewCluster, restore_from
 from raftkv.restore.source_check import LossPolicy
@@ -264,7 +264,7 @@ def restore(members: tuple[Member, ...], only: str | None, **others: Any) -> Non
 
 def _restore_members(options: _Options) -> None:
     directories = _directories(options.data_dir, options.members, options.only)
-    machine = _restore_into(options, directories, options.members)
+    machine, _ = _restore_into(options, directories, options.members)
     print_serve_commands(directories, machine, options.values, has_backups=options.has_backups)
     instruct("Start the members with the same --member list and a secret file as before.")
 
@@ -273,15 +273,22 @@ def _restore_local_cluster(options: _Options) -> None:
     data_dir, values = options.data_dir, options.values
     with locked(data_dir):
         layout = resolve_settings(data_dir, nodes=options.nodes, base_port=options.base_port).layout(data_dir)
-        machine = _restore_into(options, layout.node_dirs(), layout.members())
+        machine, is_encrypted = _restore_into(options, layout.node_dirs(), layout.members())
         uses_store = options.has_backups or has_values(machine)
         save_backups(data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None)
     # `raftkv up` finds the store in its own directory without being told.
-    store_argument = _snapshots_argument(values) if options.has_backups and has_values(machine) else ""
-    click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{store_argument}")
+    arguments = _snapshots_argument(values) if options.has_backups and has_values(machine) else ""
+    if is_encrypted:
+        if key_file := backup_key_file():
+            arguments += f" --backup-key-file {shlex.quote(str(key_file))}"
+        arguments += " -- --encrypt-data-dir"
+    click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{arguments}")
 
 
-def _restore_into(options: _Options, directories: dict[str, Path], members: tuple[Member, ...]) -> Machine:
+def _restore_into(
+    options: _Options, directories: dict[str, Path], members: tuple[Member, ...]
+) -> tuple[Machine, bool]:
+    """Returns the restored state, and whether the directories are encrypted."""
     new = NewCluster(
         members=members,
         directories=directories,
@@ -299,7 +306,7 @@ def _restore_into(options: _Options, directories: dict[str, Path], members: tupl
         recovered, _ = restore_from(options.url, options.target, new, bar.report, bar.show)
     if options.copy:
         explain_copy(Original(recovered.cluster, recovered.source_members), members)
-    return recovered.machine
+    return recovered.machine, keys_for(recovered, new.keys, may_decrypt=new.may_decrypt).encrypts
 
 
 def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) -> dict[str, Path]:
