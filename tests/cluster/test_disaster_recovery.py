@@ -104,7 +104,7 @@ def test_a_node_without_its_backup_key_reports_no_value_as_lost(port, monkeypatc
         client.put("large", os.urandom(2 << 20))
     down()
     monkeypatch.delenv("RAFTKV_BACKUP_KEY")
-    detach()
+    detach("--backup-key-file=none")
     with closing(HTTPConnection("127.0.0.1", port)) as connection:
         connection.request("GET", "/v1/kv/large?timeout=60")
         problem = json.load(connection.getresponse())
@@ -198,7 +198,7 @@ def test_no_command_changes_an_original_by_default_if_the_store_has_a_copy(tmp_p
     mark_copy(copy.store, "e" * 32, CLUSTER)
     store = ("--from", original.store.url)
     assert f"--cluster {CLUSTER}" in run("backup", "changes", "last", *store).stdout
-    for line in ("backup pin 9", "backup unpin 9", "snapshot prune --keep 1"):
+    for line in ("backup pin 9", "backup unpin 9", "snapshot prune --yes --keep 1"):
         result = run(*line.split(), *store)
         assert (result.exit_code, "contains 2 clusters" in result.stderr) == (2, True), line
     assert run("snapshot", "prune", "--yes", "--keep", "1", *store, "--cluster", CLUSTER).exit_code == 0

@@ -37,6 +37,7 @@ def extract(archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> P
     subprocess.run(["tar", "-x", "--no-same-owner", "-f", archive, "-C", tmp_path], check=True)
     if (tmp_path / "backup-key").exists():
         monkeypatch.setenv("RAFTKV_BACKUP_KEY", (tmp_path / "backup-key").read_text())
+        monkeypatch.setenv("RAFTKV_ENCRYPT_DATA_DIR", "true")
     return tmp_path
 
 
