@@ -18,4 +18,9 @@ DELIBERATE = {
     r"^client > Queue > \.races_lost is gone": "`Queue.races_lost`",
     r"defaults > attempts_max > was 'an object', is '10'": "`attempts_max=None`",
     r"^chart > accepts > \.restore\.until": "`restore.until`",
+    r"^commands > raftkv serve > defaults > --auth VALUE > was 'off'": "`--auth off`",
+    r"^commands > raftkv quota set > defaults > --keep-others > was 'false'": "add `--replace`",
+    r"^openapi > POST /v1/kv/\{key\} > body > .* is gone": "`change_key_by_query`",
+    r"^embedding > HookWarning is gone": "`HookWarning` is removed",
+    r"^rendered > (backups|restore) > .* > startupProbe > httpGet > path > .* is '/livez'": "startup probe",
 }

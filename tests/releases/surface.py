@@ -90,6 +90,13 @@ doctor --snapshots $STORE -o json
 journal inspect $DATA -o json
 journal verify $DATA -o json
 """
+CONFIRMED = (
+    "kv del --",
+    "role delete",
+    "token revoke",
+    "snapshot prune",
+    "member remove",
+)  # These get --yes.
 STDIN = '{"success": [{"put": {"key": "t", "value": "v"}}, {"get": {"key": "t"}}]}'
 # The exit codes of these commands depend on timing or on the machine.
 UNSTABLE_EXIT_CODES = ("doctor", "cluster health", "backup status", "journal")
@@ -182,6 +189,7 @@ def _run_scenario() -> Iterator[tuple[str, Any]]:
     variables = dict(os.environ)
     for line in SCENARIO.strip().splitlines():
         words = shlex.split(Template(line).substitute(variables))
+        words += ["--yes"] * line.startswith(CONFIRMED)
         result = CliRunner().invoke(cli, words, STDIN, obj=0o022, catch_exceptions=False)
         documents = _documents(result.stdout)
         if line.startswith("token create"):
