@@ -244,7 +244,11 @@ MUTANTS = (
     Mutant(
         "lost-claim-completes",
         "a worker that has lost its claim is told that it has completed the job",
-        (Edit(commands._FinishJob, "apply", "return ClaimLost()", 'return JobFinished(0, "completed")'),),
+        (
+            Edit(
+                commands._FinishJob, "apply", "ClaimLost()\n    keys", 'JobFinished(0, "completed")\n    keys'
+            ),
+        ),
     ),
     Mutant(
         "delay-is-ignored",
