@@ -283,19 +283,20 @@ def test_two_different_files_for_one_key_are_rejected(client, folder) -> None:
     assert load().returncode == 0
 
 
-def test_a_sync_replaces_every_key_only_if_the_limit_is_their_number(client) -> None:
+def test_a_sync_replaces_every_key_only_with_force(client) -> None:
     Path("in").write_text("other: x")
     assert_rejected(client, "keeps none", "--prune")
     assert_rejected(client, "keeps none", "--prune", "--max-deletes=10")
-    assert_rejected(client, "--max-deletes is 2", "--prune", "--max-deletes=2")
-    done = load("--prune", "--max-deletes=3")
+    assert_rejected(client, "keeps none", "--prune", "--max-deletes=3")
+    assert_rejected(client, "--max-deletes is 2", "--prune", "--max-deletes=2", "--force")
+    done = load("--prune", "--max-deletes=3", "--force")
     assert (done.returncode, values(client)) == (0, {"other": "x"})
 
 
 def test_a_limit_does_not_allow_deleting_a_queue(client) -> None:
     client.queue("app/mail").put("letter")
-    Path("in").write_text("other: x")
-    assert_rejected(client, "a queue", "--prune", f"--max-deletes={len(state(client))}")
+    Path("in").write_text("mode: fast")
+    assert_rejected(client, "a queue", "--prune", f"--max-deletes={len(state(client)) - 1}")
 
 
 @pytest.mark.slow

@@ -67,17 +67,18 @@ def test_it_is_atomic_and_a_second_run_writes_nothing(client, format) -> None:
 
 
 def test_a_directory_is_pruned_only_if_every_file_is_imported(client, tmp_path) -> None:
-    words = ("kv", "import", str(tmp_path), "--prefix=app/", "--prune", "--yes", "--max-deletes=1")
+    words = ("kv", "import", str(tmp_path), "--prefix=app/", "--prune", "--yes")
+    client.put("app/large", "x")
     (tmp_path / ".svn").mkdir()
     (tmp_path / "large").write_bytes(bytes(2 << 20))
     assert run_text(*words, "--dry-run").returncode == 2
-    assert (run_text(*words).returncode, names(client)) == (2, ["old"])
+    assert (run_text(*words).returncode, names(client)) == (2, ["large", "old"])
     (tmp_path / "large").write_bytes(bytes(1100 << 10))
     os.mkfifo(tmp_path / "pipe")
-    assert (run_text(*words).returncode, names(client)) == (2, ["old"])
+    assert (run_text(*words).returncode, names(client)) == (2, ["large", "old"])
     (tmp_path / "pipe").unlink()
     preview = run_text(*words, "--dry-run")
-    assert (preview.returncode, names(client)) == (0, ["old"]), preview.stderr
+    assert (preview.returncode, names(client)) == (0, ["large", "old"]), preview.stderr
     assert (run_text(*words).returncode, names(client)) == (0, ["large"])
     assert run_text(*words).stdout.startswith("written 0  deleted 0  unchanged 1")
 
@@ -117,7 +118,8 @@ def test_unreliable_input_writes_nothing(client, text, options, cause) -> None:
 
 
 def test_unusual_names_are_accepted_if_they_replace_no_similar_key(client) -> None:
-    assert (guarded_prune('"app/new ": x', "--max-deletes=1").returncode, names(client)) == (0, ["app/new "])
+    client.put("app/kept", "x")
+    assert (guarded_prune('"app/new ": x\nkept: x').returncode, names(client)) == (0, ["app/new ", "kept"])
 
 
 def test_a_dry_run_lists_the_drift_except_for_leased_keys(client) -> None:

@@ -244,9 +244,7 @@ class _Prune:
             return
         advice = "Check the input and --prefix, and pass --force if this is intended"
         not_kept = {*plan.leased_keys, *(each.key for each in changes if each.old is None)}
-        keeps_none = all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records)
-        # A higher limit is no consent, because CI jobs pass a fixed one with every input.
-        if keeps_none and limit != count:
+        if all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records):
             raise FormatError(f"this sync keeps none of the existing keys under {self._prefix!r}. {advice}")
         for old, new in changes:
             if old and new is None and (owner := _owner(old)):
