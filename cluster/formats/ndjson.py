@@ -3,7 +3,7 @@
     {"key":"db/host","value":"db.example.org","content_type":"text/plain","mod_revision":7,…}
     {"_end":true,"count":1,"revision":7,"sha256":"…"}
 
-The end line covers the records since the previous one, so exports can be concatenated. The checksum is
+An end line covers only the records of its own export, so files can be concatenated. The checksum is
 computed over UTF-8 lines that end with a newline, so re-saving the file doesn't invalidate it.
 
 An export announces its end line in its first record (`EXPORT_ANNOUNCEMENT`), so that a reader can tell a
@@ -105,7 +105,7 @@ class Parser:
         self._store = {"ndjson": "raftkv", "consul": "consul", "etcd": "etcd"}.get(requested or "")
         self._report = report
         self._line = 0  # The number of the last line that was read, counted from 1.
-        # These describe the records since the last end line.
+        # These describe the records since the last end line or announcement.
         self._count = 0
         self._checksum = hashlib.sha256()
         self._requires_end_line = False
@@ -133,7 +133,8 @@ class Parser:
             self._verify(document, location)
             return None
         if "op" in document and EXPORT_ANNOUNCEMENT in line:
-            self._requires_end_line = True
+            self.finish()
+            self._count, self._checksum, self._requires_end_line = 0, hashlib.sha256(), True
         self._count += 1
         self._checksum.update(line + b"\n")
         self._store = self._store or other_stores.store_of(document)
@@ -152,7 +153,7 @@ class Parser:
         return record
 
     def finish(self) -> None:
-        """Call it at the end of the file."""
+        """Call it at the end of the file, or where another export begins."""
         if self._requires_end_line:
             self._report(Altered("the export is truncated or filtered: it has no end line"))
 

@@ -390,6 +390,14 @@ def test_a_changed_export_fails_its_checksum():
     assert [(type(doubt), "checksum differs" in doubt.problem) for doubt in doubts] == [(Altered, True)]
 
 
+def test_an_export_may_follow_other_records_but_not_a_truncated_export():
+    lines = list(ndjson.sealed(EXPORT.encode().splitlines(keepends=True)))
+    doubts = []
+    assert (count(b"".join([*ndjson.unsealed(lines), *lines]), doubts.append), doubts) == (8, [])
+    count(b"".join([*lines[:2], *lines]), doubts.append)
+    assert ["truncated" in doubt.problem for doubt in doubts] == [True]
+
+
 def test_an_export_truncated_at_any_byte_is_detected():
     data = b"".join(ndjson.sealed(EXPORT.encode().splitlines(keepends=True))).rstrip()
     assert count(data) == 4
