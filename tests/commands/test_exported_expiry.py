@@ -88,4 +88,5 @@ def test_an_older_export_is_imported_whole(client) -> None:
 def test_a_temporary_key_of_another_store_becomes_permanent_only_on_request(client, document) -> None:
     Path("in").write_text(json.dumps(document))
     assert_rejected(client, "--no-ttl")
+    assert_rejected(client, "--no-ttl", "--force")
     assert (load("--no-ttl").returncode, values(client)["a"]) == (0, "1")
