@@ -342,6 +342,22 @@ def test_a_dry_run_rejects_what_the_import_rejects(kv, client, line, is_valid):
     assert kv("import", "-", stdin=text).exit_code == preview.exit_code
 
 
+@pytest.mark.parametrize(
+    ("lines", "exit_code"),
+    [
+        (['"key":"text","op":"incr"'], 2),
+        (['"key":"new","op":"touch","ttl":"1h"'], 2),
+        (['"key":"text","op":"delete"', '"key":"text","op":"touch","ttl":"1h"'], 2),
+        (['"key":"text","value":"-1"', '"key":"text","op":"incr"'], 0),
+        (['"key":"new","op":"incr"', '"key":"new","op":"touch","ttl":"1h"'], 0),
+    ],
+)
+def test_a_dry_run_checks_an_operation_against_its_key(kv, client, lines, exit_code):
+    client.put("text", "x")
+    text = "".join(f"{{{line}}}\n" for line in lines).encode()
+    assert [kv("import", "-", *mode, stdin=text).exit_code for mode in (["--dry-run"], [])] == [exit_code] * 2
+
+
 def test_a_dry_run_rejects_a_file_that_is_too_large(kv, tmp_path):
     (tmp_path / "in").mkdir()
     (tmp_path / "in/large").write_bytes(bytes(2 << 20))

@@ -55,19 +55,31 @@ class DryRun:
     def __init__(self, unchanged: int = 0) -> None:
         self.changes: list[Change] = []
         self._planned: dict[str, _Value | None] = {}  # what earlier records would leave; None is deleted
+        self._unpredicted: set[str] = set()  # the keys of earlier increments and appends
         self._counts = Counter(created=0, changed=0, unchanged=unchanged)
 
     def add_difference(self, difference: Difference) -> None:
         self._counts[difference.kind] += 1
         self.changes.append(Change.of(difference))
 
-    def meets_condition(self, record: Record, stored: Mapping[str, Any] | None) -> bool:
-        """Whether the record's `if_revision` would hold. A key that an earlier record has written has a
-        revision that can't be predicted."""
-        wanted = record.operation.get("if_revision")
-        if wanted is not None and record.key in self._planned:
-            return bool(wanted == 0) == (self._planned[record.key] is None)
-        return wanted in (None, stored["mod_revision"] if stored else 0)
+    def obstacle(self, record: Record, stored: Mapping[str, Any] | None) -> str | None:
+        """Says why the key's state would make the record fail. Neither the revision of an earlier record nor
+        the value that another operation leaves is predicted."""
+        key, kind, wanted = record.key, record.operation.get("op"), record.operation.get("if_revision")
+        if key in self._unpredicted:
+            return None
+        old = self._planned.get(key, _stored_value(stored) if stored else None)
+        if key in self._planned:
+            holds = (wanted == 0) == (old is None)
+        else:
+            holds = wanted == (stored["mod_revision"] if stored else 0)
+        if wanted is not None and not holds:
+            return "the key does not have the revision that if_revision names"
+        if kind in ("get", "touch") and old is None:
+            return "the key does not exist"
+        if kind == "incr" and old is not None and not old.data.removeprefix(b"-").isdigit():
+            return "the key's value is not an integer"
+        return None
 
     def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
         """`stored` is the key's current item, or None if it doesn't exist."""
@@ -81,6 +93,8 @@ class DryRun:
         self._counts[kind] += 1
         if kind in ("created", "changed", "deleted"):
             self._planned[key] = new
+        elif kind in ("incr", "append"):
+            self._unpredicted.add(key)
         if kind not in ("unchanged", "get"):
             self.changes.append(Change(kind, key, old, new))
 

@@ -175,8 +175,8 @@ class FileImport:
         plan, is_partial = DryRun(), self._options.is_partial(source)
 
         def on_stored(record: Record, stored: Mapping[str, Any] | None) -> None:
-            if not plan.meets_condition(record, stored):
-                self._reject(f"{record.location}: the key does not have the revision that if_revision names")
+            if obstacle := plan.obstacle(record, stored):
+                self._reject(f"{record.location}: {obstacle}")
                 return
             if not is_partial:
                 check.add(record, stored)
