@@ -25,7 +25,8 @@ from raftkv.storage.snapshot.codec import decode_pages, encode_page
 
 ENTRIES = 80
 LEASES = (1, 2)
-TARGETS = get_args(get_type_hints(op.RangeCompare)["target"])
+# The latest release has no "number", and both builds must draw the same log.
+TARGETS = [each for each in get_args(get_type_hints(op.RangeCompare)["target"]) if each != "number"]
 OPERATORS = get_args(get_type_hints(op.RangeCompare)["operator"])
 
 

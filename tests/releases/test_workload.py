@@ -23,22 +23,24 @@ pytestmark = pytest.mark.needs("git history")
 
 # The results of the latest release that were changed on purpose, as patterns for the differences in each
 # part. Each has its reason here, and an entry in the changelog. A new release empties the lists.
+NO_STORE = r"> cache-control > was 'no-cache', is 'no-store'"  # A browser returned stale bodies.
 CORRECTED: dict[str, list[str]] = {
-    "rest": [],
+    "rest": [NO_STORE],
     "etcd": [],
     # These series were always 0.
     "metrics": [r"raftkv_worker\w+\{\} is gone", r"raftkv_not_ready\{reason=leader_url\} is gone"],
     "process": [],
-    "refusals": [],
-    "operations": [],
-    "without a quorum": [],
-    "limits": [],
+    "refusals": [NO_STORE],
+    "operations": [NO_STORE],
+    "without a quorum": [NO_STORE],
+    "limits": [NO_STORE],
     "commands": [
         r"^backup export .* > stdout > length > ",  # An export ends with its checksum.
         # An undo needs --yes in a script. A pipe gets whole values, and with --keys-only nothing but keys.
         r"> undo > .* --yes ",
         r"^kv list > stdout > .*…",
         r"^kv list c/ --keys-only > stdout",
+        r"^etcd-config -- --name n1 --unknown-flag > stdout > ",  # It has a line for `auth`.
     ],
     "library": [r"^c\.export_lines\(.* > returns > 0 > "],  # Its first line announces that.
 }

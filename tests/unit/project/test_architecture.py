@@ -107,6 +107,7 @@ LIBRARIES = {
     "requests": ("raftkv.api.pipeline.telemetry.spans",),
     "google": ("raftkv.api.etcd",),  # protobuf
     "cryptography": (
+        "raftkv.access.issuers",  # for the keys that `jwt` returns
         "raftkv.net.tls",
         "raftkv.storage.encryption",
         "raftkv.node.peers.frames",
