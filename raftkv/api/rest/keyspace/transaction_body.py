@@ -164,7 +164,9 @@ _ALLOWED = {
 }
 
 
-def parse_transaction(body: bytes, limits: Limits, level: int = WITH_NUMBERS) -> Transaction:
+def parse_transaction(
+    body: bytes, limits: Limits, level: int = WITH_NUMBERS, *, is_old_client: bool = False
+) -> Transaction:
     """`level` is the cluster's. Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
     check_utf8(body, "body")
     if len(body) > UNCOUNTED_OBJECTS_MAX and body.count(b"{") > UNCOUNTED_OBJECTS_MAX:
@@ -175,8 +177,10 @@ def parse_transaction(body: bytes, limits: Limits, level: int = WITH_NUMBERS) ->
         raise _too_many(count, limits)
     if not count:
         raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
-    if _is_older_retry(parsed):
-        parsed.success[0].touch.no_ttl = True
+    if is_old_client:  # It predates `no_ttl`, and requeues a large dead letter with a touch without options.
+        for step in parsed.success:
+            if step.touch is not UNSET and step.touch.ttl is step.touch.lease is UNSET:
+                step.touch.no_ttl = True
     return _transaction(parsed, at="", limits=limits, level=level)
 
 
@@ -194,16 +198,6 @@ def _check_count(body: bytes, limits: Limits) -> None:
 def _too_many(count: int | None, limits: Limits) -> RaftkvError:
     what, unit = "body: the transaction has", "compares and operations"
     return over_limit(BodyTooLarge, what, count, limits, "transaction_operations_max", unit=unit)
-
-
-def _is_older_retry(body: TransactionBody) -> bool:
-    """Whether a 0.11.0 client is requeueing a large dead letter. It detaches the new job from a temporary
-    lease with a `touch` that has no options, and deletes the dead letter that it has compared."""
-    if len(body.compare) != 1 or len(body.success) < 2 or (touch := body.success[0].touch) is UNSET:
-        return False
-    dead, delete = body.compare[0].key, body.success[1].delete
-    is_deleted = isinstance(dead, str) and "/dead/" in dead and delete is not UNSET and delete.key == dead
-    return is_deleted and touch.ttl is UNSET and touch.lease is UNSET
 
 
 def _count_within_depth(body: TransactionBody, depth: int) -> int:

@@ -12,6 +12,7 @@ from typing import Final
 from raftkv.api.pipeline import time_slices
 from raftkv.api.pipeline.request import Planned, Request, Write, check_media_type, reject_conditions
 from raftkv.api.rest.keyspace.transaction_body import parse_transaction
+from raftkv.api.wire.headers import OLD_CLIENT
 from raftkv.api.wire.parsing import body_too_large
 from raftkv.api.wire.responses import JSON, Response, encode_json, transaction_body
 from raftkv.kv.operations import Transaction
@@ -38,7 +39,8 @@ def _decode(request: Request) -> Write:
     check_media_type(request, JSON)
     if len(body) > limits.body_bytes_max:
         raise body_too_large(limits, len(body))
-    command = parse_transaction(body, limits, request.service.leadership.level)
+    level = request.service.leadership.level
+    command = parse_transaction(body, limits, level, is_old_client=OLD_CLIENT in request.headers)
     return Write(command, partial(_encode, command), len(body))
 
 
