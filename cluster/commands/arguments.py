@@ -112,9 +112,10 @@ def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) ->
             # The text may be a password that begins with @, so it is shown only if it is evidently a path.
             name = text[1:]
             is_path = _PATH.fullmatch(name) or os.path.lexists(name) or os.path.isdir(os.path.dirname(name))
+            other_way = ", or put -- before it" if isinstance(parameter, click.Argument) else ""
             raise click.BadParameter(
                 f"{name if is_path else '@FILE'}: {error.strerror}. A leading @ refers to a file. For "
-                "literal text such as @alice, write @@alice, or put -- before it"
+                f"literal text such as @alice, write @@alice{other_way}"
             ) from None
     return io.BytesIO(text.removeprefix("@").encode(errors="surrogateescape"))
 
