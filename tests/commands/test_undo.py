@@ -392,6 +392,17 @@ def test_a_plain_undo_warns_if_it_does_not_restore_a_deleted_key(client) -> None
     assert "source of a move" in run_text(*words, "a/0").stderr
 
 
+@pytest.mark.parametrize("keys", ["b/0", "--all"])
+def test_a_plain_undo_does_not_warn_and_then_proceed(client, keys) -> None:
+    fill(client, 1)
+    words = ("kv", "revert", f"--undo={client.move('a/0', 'b/0').revision}", keys)
+    client.put("a/0", "theirs")
+    before, asked = state(client), run_text(*words)
+    assert (asked.returncode, "warning" in asked.stderr, state(client)) == (2, True, before)
+    done = run_text(*words, "--yes")
+    assert (done.returncode, "warning" in done.stderr, list(state(client))) == (0, False, ["a/0"])
+
+
 def test_only_an_undo_can_name_a_move(client) -> None:
     done = run_text("kv", "revert", "--all", "--to-revision=1", "--moved", "a", "b")
     assert (done.returncode, "--moved needs --undo" in done.stderr) == (2, True)

@@ -120,6 +120,8 @@ def revert(
 
 def _undo(request: BulkChange, revisions: Revisions, moves: Moves, history: _History, *, force: bool) -> None:
     selections, only_missing = request.selections, request.only_missing
+    # A possible move is part of the question. With --yes, the keys are reverted as they are selected.
+    warns = not (moves or force) and (request.dry_run or not request.yes)
     try:
         planning = plan_undo(
             request.connect,
@@ -129,9 +131,10 @@ def _undo(request: BulkChange, revisions: Revisions, moves: Moves, history: _His
             history.save,
             only_missing=only_missing,
             force=force,
+            warns=warns,
         )
         plan = asyncio.run(planning)
-        if not (moves or force) and any(write.revision for write in plan.writes):
+        if warns and any(write.revision for write in plan.writes):
             with suppress(ClientError), request.client() as client:  # A warning must not prevent the undo.
                 asyncio.run(_warn_if_partial(request, readable_parts(client, Keys()), revisions.first))
         moves_back = [(destination, source) for source, destination in moves]

@@ -58,9 +58,10 @@ async def plan_undo(
     *,
     only_missing: bool,
     force: bool,
+    warns: bool,
 ) -> RevertPlan:
     """Calls `save` with each item that may have to be restored. Raises ClientError, or UsageError if the plan
-    would discard a moved value without `force`."""
+    would discard a moved value without `force`. With `warns`, reports a move that may be unnamed."""
     written: dict[str, _WrittenKey] = {}
     async with connect() as client:
         for keys in selections:
@@ -72,7 +73,7 @@ async def plan_undo(
     if not written:
         click.echo("raftkv: none of the selected keys was written in these revisions", err=True)
     skips_deletion = any(written[key_text(key)].was_deleted for key, _ in plan.skipped)
-    if skips_deletion and not (moves or force) and any(write.revision for write in plan.writes):
+    if warns and skips_deletion and any(write.revision for write in plan.writes):
         warn("a deleted key is left alone. If it was the source of a move, this discards the moved value")
     return plan
 
