@@ -30,7 +30,7 @@ class StoreOptions(NamedTuple):
     flag: str  # the name of the option for `url`
     endpoints: tuple[str, ...]
     timeout_s: float
-    may_disagree: bool  # The user has selected a cluster, but `url` is only inherited from the environment.
+    may_disagree: bool  # The command is about a cluster, but `url` is only inherited from the environment.
 
 
 class StoreLocation(NamedTuple):
@@ -53,10 +53,8 @@ def cluster_store_option(
         *args: Any, url: str | None, endpoints: tuple[str, ...], timeout_s: float, **options: Any
     ) -> None:
         source_of = click.get_current_context().get_parameter_source
-        may_disagree = (
-            source_of("url") is ParameterSource.ENVIRONMENT
-            and source_of("endpoints") is not ParameterSource.DEFAULT
-        )
+        uses_cluster = connects or source_of("endpoints") is not ParameterSource.DEFAULT
+        may_disagree = uses_cluster and source_of("url") is ParameterSource.ENVIRONMENT
         if connects:
             options |= {"endpoints": endpoints, "timeout_s": timeout_s}
         command(

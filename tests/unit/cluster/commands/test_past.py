@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.commands.backups.revert import revert
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
@@ -92,6 +93,18 @@ def test_list_shows_snapshot_sizes_and_damage(source: Source, url: str) -> None:
     assert f"{names[0]}\t{sizes[names[0]]}\tpinned: before the move\n" in result
     assert f"{names[1]}\t{sizes[names[1]]}\t\n" in result
     assert all(sizes.values())
+
+
+def test_a_leftover_variable_does_not_choose_the_backup_for_the_default_cluster(url, monkeypatch) -> None:
+    """The reverts that other commands suggest have `--yes`, and no `--from`."""
+    monkeypatch.setenv("RAFTKV_SNAPSHOTS", url)
+    monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
+    (endpoints,) = (each for each in revert.params if each.name == "endpoints")
+    with node(Reply(200, b'{"cluster_id": "other", "items": [], "next_cursor": null}')) as fake:
+        monkeypatch.setattr(endpoints, "default", fake.url)
+        result = run("backup", "revert", "last", "--to-index", "9", "--yes", "--timeout", "5")
+    assert {request.method for request in fake.requests} == {"GET"}
+    assert (result.exit_code, "unset the variable" in result.stderr) == (2, True), result.stderr
 
 
 def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
