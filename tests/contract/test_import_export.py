@@ -254,7 +254,9 @@ def test_helm_values_render_the_same_chart_after_an_import_and_an_export(kv):
     assert workloads[0] == workloads[1] != []
 
 
-@pytest.mark.parametrize("name", ["a.json", "a.json.gz", "a.toml", "a.ini", "a.conf", ".bashrc"])
+@pytest.mark.parametrize(
+    "name", ["a.json", "a.json.gz", "a.toml", "a.ini", "a.conf", ".bashrc", "a.ksh", "a.csh", ".bash_aliases"]
+)
 def test_an_export_asks_for_the_format_if_its_name_does_not_settle_it(kv, client, tmp_path, name):
     client.put("a", "1")
     result = kv("export", "--file", tmp_path / name)

@@ -31,7 +31,8 @@ from raftkv.system.phrases import counted
 
 # Names that promise a format which raftkv doesn't write, and those of a shell's startup files.
 _FOREIGN_NAME = re.compile(
-    r"(\.(conf|json5|xml|hcl|tfvars|xlsx?|zip|tar|tgz|zst|xz|bz2|fish|ps1)|\A\.\w*(rc|profile|env))(\.gz)?\Z"
+    r"(\.(conf|json5|xml|hcl|tfvars|xlsx?|zip|tar|tgz|zst|xz|bz2|fish|ksh|t?csh|ps1)"
+    r"|\A\.\w*(rc|profile|env|login|aliases))(\.gz)?\Z"
 )
 
 _Command = Callable[..., None]
