@@ -18,6 +18,7 @@ from tests.console.browser import chromium
 
 DEADLINE_MS = 120_000
 LIMITS = json.dumps({"requests": 50, "timeout": "2s"}, indent=2)
+FROM_NODE = {"Raftkv-Served-By": "n1"}  # The console takes a success without it for a proxy's page.
 
 OpenPage = Callable[..., Page]
 

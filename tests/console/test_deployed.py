@@ -17,6 +17,7 @@ from playwright.sync_api import expect
 
 from tests.console.accessibility import check_accessibility, find_violations
 from tests.console.browser import choose_from_menu, sign_in, visit
+from tests.console.conftest import FROM_NODE
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import deployed
 from tests.support.waiting import wait_settled, wait_until
@@ -377,7 +378,7 @@ def test_changes_that_a_hidden_tab_missed_show_their_own_time(cluster, shop, con
 def test_sizes_from_a_stale_copy_are_counted_again(cluster, shop, follower, console):
     page = console(shop, view="cluster")
     status = cluster.status(follower) | {"ready": False}
-    page.route("**/v1/status", lambda route: route.fulfill(json=status))
+    page.route("**/v1/status", lambda route: route.fulfill(json=status, headers=FROM_NODE))
     expect(page.locator("#warning")).to_contain_text("Showing its local data")
     visit(page, "Usage")
     expect(page.locator("main")).to_contain_text("shop/carts/")

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from playwright.sync_api import expect
 
+from tests.console.conftest import FROM_NODE
 from tests.unit.cluster.commands.running import run
 
 pytestmark = pytest.mark.soak
@@ -75,7 +76,8 @@ def test_a_deleted_folder_can_be_restored_from_its_export(nodes, client, shop, o
 
 def test_a_truncated_export_is_not_saved(nodes, shop, open_page):
     page = open_page(nodes.api_url("n1"), key="shop/")
-    page.route("**/v1/export?*", lambda route: route.fulfill(body='{"key":"shop/currency","value":"EUR"}\n'))
+    truncated = '{"key":"shop/currency","value":"EUR"}\n'
+    page.route("**/v1/export?*", lambda route: route.fulfill(body=truncated, headers=FROM_NODE))
     page.get_by_role("button", name="Export").click()
     expect(page.get_by_text("The export was interrupted")).to_be_visible()
 

@@ -9,7 +9,7 @@ from playwright.sync_api import APIResponse, Route, expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
-from tests.console.conftest import LIMITS, OpenPage
+from tests.console.conftest import FROM_NODE, LIMITS, OpenPage
 from tests.console.editing import edit, save
 from tests.support.waiting import wait_until
 
@@ -433,7 +433,8 @@ def test_a_write_is_reported_as_failed_only_if_no_attempt_can_be_applied(nodes, 
         ([problem(503), problem(403)], "Not saved"),
         ([{"status": 502, "body": "Bad Gateway"}, {"status": 401}], "It is unknown"),
         ([problem(504, "unknown"), problem(403, settled=True)], "Not saved"),
-        ([{"status": 200, "body": '{"revis'}, problem(403)], "It is unknown"),
+        ([{"status": 200, "body": '{"revis', "headers": FROM_NODE}, problem(403)], "It is unknown"),
+        ([{"status": 200, "json": {"status": "maintenance"}}, problem(403)], "It is unknown"),
         ([{"status": 413, "body": "Too Large"}], "Not saved"),
     ):
         responses += attempts

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, Route, expect
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.accessibility import SCREEN, check_accessibility, find_violations
-from tests.console.conftest import OpenPage
+from tests.console.conftest import FROM_NODE, OpenPage
 
 pytestmark = pytest.mark.soak
 
@@ -110,8 +110,8 @@ def test_the_timeline_offers_no_moment_in_a_gap(nodes: LocalCluster, open_page: 
         "lost_entries": [{"from": 7, "to": 9}],
     }
     page = open_page(nodes.api_url("n1"), view="cluster", timezone_id="Asia/Tokyo")
-    page.route("**/v1/status", lambda route: route.fulfill(json=status))
-    page.route("**/v1/backups", lambda route: route.fulfill(json={"backups": [backup]}))
+    page.route("**/v1/status", lambda route: route.fulfill(json=status, headers=FROM_NODE))
+    page.route("**/v1/backups", lambda route: route.fulfill(json={"backups": [backup]}, headers=FROM_NODE))
     expect(page.locator(".zone")).to_have_text("<b>far")
     page.get_by_role("link", name="Backups").click()
     expect(page.locator("rect.gap, svg.drill")).to_have_count(2)
@@ -130,8 +130,8 @@ def test_the_timeline_offers_its_first_second_and_what_is_newer_than_it(
     backup = {"cluster": "c", "pinned": {}, "damaged": {}, "lost_values": [], "lost_entries": []}
     backup |= {"restorable": [{"from": begin, "to": begin}], "restorable_until": "2020-01-02T00:00:00Z"}
     page = open_page(nodes.api_url("n1"), view="cluster", timezone_id="UTC")
-    page.route("**/v1/status", lambda route: route.fulfill(json=status))
-    page.route("**/v1/backups", lambda route: route.fulfill(json={"backups": [backup]}))
+    page.route("**/v1/status", lambda route: route.fulfill(json=status, headers=FROM_NODE))
+    page.route("**/v1/backups", lambda route: route.fulfill(json={"backups": [backup]}, headers=FROM_NODE))
     page.get_by_role("link", name="Backups").click()
     expect(page.locator(".spans")).to_contain_text("from 2020-01-01 00:00:01")
     page.get_by_label("Moment").fill("2020-01-01T00:00:01")

@@ -56,7 +56,7 @@ async function problemOf(method, status, response) {
   const problem = await response.json().catch(() => null);
   if (typeof problem?.code === 'string' && problem.retryable !== undefined) return new Problem(status, problem);
   const detail = `a proxy responded with status ${status}`;
-  if (status >= 500) return unanswered(method, detail, status);
+  if (status >= 500 || (status >= 200 && status < 300)) return unanswered(method, detail, status);
   if (status === 429) return new Problem(status, { detail, code: 'rate_limited', retryable: true });
   if (![0, 401, 403].includes(status)) return new Problem(status, { detail });
   return new Problem(status, { detail: 'the proxy requires a login; log in again in a new tab', code: 'proxy_login' });
@@ -207,7 +207,7 @@ export function transfer(method, query, { file = null, headers = {}, progress, s
   return new Promise((resolve, reject) => {
     request.onloadend = async () => {
       const { status, response } = request;
-      if (status >= 200 && status < 300) return resolve(response);
+      if (status < 300 && request.getResponseHeader('Raftkv-Served-By')) return resolve(response);
       if (!status) return reject(unanswered(method, 'the transfer was interrupted'));
       return reject(await problemOf(method, status, new Response(response)));
     };
@@ -316,7 +316,7 @@ async function send(method, path, query, options) {
     knownLimits = null;
     throw unanswered(method, 'the node is not responding');
   }
-  if (response.ok) return response;
+  if (response.ok && response.headers.has('Raftkv-Served-By')) return response;
   if (response.status !== 429) knownLimits = null;
   throw await problemOf(method, response.status, response);
 }
