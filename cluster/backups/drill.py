@@ -90,6 +90,7 @@ def drill(
         directory,
         nodes=nodes,
         base_port=layout.base_port,
+        is_open=True,  # A backup has only the hashes of its tokens, so the drill can present none.
         extra_args=arguments,
         env=_scratch_environment(keys),
     ) as cluster:

@@ -146,6 +146,16 @@ def test_drill_confirms_that_a_backup_is_restorable(tmp_path: Path, monkeypatch:
     assert "sha256 of the state" in result.stdout
 
 
+def test_a_drill_reads_a_backup_that_has_tokens(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path / "old", nodes=1, base_port=find_base_port(1), auth=True) as old:
+        old.start_all()
+        old.wait_ready()
+        access = ("--endpoints", old.api_url("n1"), "--token-file", str(old.token_path))
+        assert raftkv("backup", "create", str(tmp_path / "saved"), *access).returncode == 0
+    result = raftkv("backup", "drill", "--from", str(tmp_path / "saved"), "--nodes", "1")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_a_drill_of_a_damaged_backup_fails_before_a_node_starts(store: str, tmp_path: Path) -> None:
     (chunk,) = (tmp_path / "store" / "objects").glob("*.00000.0")
     data = bytearray(chunk.read_bytes())

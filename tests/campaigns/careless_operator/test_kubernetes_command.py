@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from cluster.commands.confirmation import Unconfirmed
 from cluster.commands.members import kubernetes as command
 from cluster.kubernetes import agent, plan
 from cluster.kubernetes.helper_pods import HelperPods
@@ -229,7 +230,7 @@ def test_nothing_changes_without_consent(disaster):
     world, request = strike(disaster)
     recover(world, request, dry_run=True)
     assert not world.changes
-    rejected(world, "--yes", request, yes=False)
+    rejected(world, "--yes", request, kind=Unconfirmed, yes=False)
     world.settle()
     assert not world.helpers()
     assert not any(disk.is_retained for disk in world.disks.values())
