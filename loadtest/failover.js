@@ -35,7 +35,7 @@ let node = __VU;
 
 export default function ({ run }) {
   const target = `/v1/kv/${PREFIX}${__VU}?op=incr&by=1`;
-  const headers = { 'Idempotency-Key': `vu${__VU}-${run}/${count + 1}` };
+  const headers = { 'Idempotency-Key': `${String(run).padStart(16, '0')}-${__VU}/${count + 1}` };
   const started = Date.now();
   let response;
   for (let tries = 0; tries < TRIES_MAX; tries++) {

@@ -69,7 +69,7 @@ class Relay:
     def __init__(self, service: KVService, limits: Limits) -> None:
         self.leader = Leader(service)
         self._limits = limits
-        self._keys = KeyGenerator(service.name)
+        self._keys = KeyGenerator()
         self._random = Random()
         self._slots = Budget(REQUESTS_MAX)
         self._waiter_slots = Budget(WAITERS_MAX)
@@ -252,9 +252,8 @@ class KeyGenerator:
     further id is added when the writes in flight fill the windows of all existing ones. The ids are random
     for each process."""
 
-    def __init__(self, node: str) -> None:
-        safe = "".join(char if char.isalnum() and char.isascii() else "-" for char in node)[:32]
-        self._prefix = f"via-{safe}-{secrets.token_hex(8)}"
+    def __init__(self) -> None:
+        self._prefix = secrets.token_hex(8)  # Only a name of this form begins a sequence.
         self._clients: dict[str, KeyNumbers] = {}
 
     @contextmanager
