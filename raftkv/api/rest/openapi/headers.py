@@ -56,8 +56,9 @@ REQUEST_HEADERS = {
     "matches.",
     "If-Range": "Apply `Range` only if the revision of the key matches this ETag.",
     "Last-Event-ID": "Equivalent to `after`. Browsers send this header when they reconnect.",
-    "Raftkv-Acknowledged": "For idempotency keys of the form `NAME/NUMBER`, declares that the client will "
-    "not retry numbers up to this one, so their stored responses can be discarded.",
+    "Raftkv-Acknowledged": "For idempotency keys of the form `NAME/NUMBER`, where `NAME` is 16 lowercase "
+    "hexadecimal digits, declares that the client will not retry numbers up to this one, so their stored "
+    "responses can be discarded.",
     "Raftkv-Heartbeat": "Set to `1` to receive an empty line every 2 seconds after the initial items, so "
     "that the client can detect a paused node sooner.",
     "Raftkv-Lock-Name": "The percent-encoded name of a lock that was acquired with this lease.",
