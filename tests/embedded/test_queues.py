@@ -46,6 +46,15 @@ async def test_a_job_that_is_written_again_while_it_runs_runs_again(client: Clie
     assert await keys(client) == []
 
 
+async def test_a_job_is_not_listed_with_the_failures_of_the_one_that_it_overwrote(client: Client) -> None:
+    queue = client.queue("mail", backoff_s=0)
+    for value in (b"old", b"new"):
+        await client.put("mail/jobs/order-17", value)
+        assert await list_jobs(queue) == [JobStatus("order-17", "ready", 0, "", value)]
+        await fail(queue)
+        assert [(job.attempts, bool(job.error)) for job in await list_jobs(queue)] == [(1, True)]
+
+
 async def test_a_retry_does_not_overwrite_a_job_that_is_written_meanwhile(
     client: Client, monkeypatch
 ) -> None:
