@@ -14,6 +14,8 @@ from typing import Final
 
 from raftkv.raft.messages import ExhaustedBy
 
+# A higher minimum stops growth earlier. It does not cost updates, history or backlog while memory is ample.
+MINIMUM_BYTES_MAX: Final = 64 << 20
 TRIM_DELAY_S: Final = 2.0  # The allocator returns the memory of a burst or a snapshot well within this time.
 PATIENCE_S: Final = 5.0  # how long a threshold holds while no snapshot is running
 FIRST_DIVISOR: Final = 2  # The threshold is the minimum divided by this at first,
@@ -25,7 +27,7 @@ class Exhaustion:
 
     def __init__(self, minimum_bytes: int) -> None:
         self.cause: ExhaustedBy = ""
-        self._minimum_bytes = minimum_bytes
+        self._minimum_bytes = min(minimum_bytes, MINIMUM_BYTES_MAX)
         self._threshold_bytes: int | None = None  # None before the first reading
         self._lowers_at = 0.0
 

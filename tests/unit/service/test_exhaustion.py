@@ -70,3 +70,13 @@ def test_neither_other_programs_nor_the_nodes_own_limit_exhaust_memory(
     monkeypatch.setattr(resources, "memory_pools", lambda _: [resources.MemoryPool(limit_mib << 20, 0)])
     monkeypatch.setattr(resources, "memory_resident", lambda _: 300 << 20)
     assert resources.read(tmp_path, memory_bytes_max=256 << 20).memory_until_killed == expected_mib << 20
+
+
+@pytest.mark.parametrize(("available_mib", "is_short", "cause"), [(200, False, ""), (7, True, "state")])
+def test_a_raised_minimum_only_stops_growth_earlier(available_mib: int, is_short: bool, cause: str) -> None:
+    minimum, available = 4 << 30, available_mib << 20
+    capacity = Capacity(memory_available_bytes_min=minimum)
+    capacity.read(resources.Reading(memory_available=available))
+    assert capacity.fits([Put(b"a", b"1")], Machine(), 0, 1) == 0
+    assert capacity.memory_is_short == is_short
+    assert causes(minimum, available, minimum=minimum) == ["", cause]
