@@ -111,7 +111,7 @@ def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
     result = kv("import", "-", "--prefix", "app/", "--dry-run", stdin=text)
     assert result.stdout.splitlines()[1:] == [
         "changed\tapp/port\t80\t443",
-        f"changed\tapp/long\t…{'x' * 20}old\t…{'x' * 20}new",
+        f"changed\tapp/long\t{'x' * 100}old\t{'x' * 100}new",
         "created\tapp/host\t\tdb",
     ]
     assert "1 created, 2 changed, 1 unchanged" in result.stderr
