@@ -13,8 +13,6 @@ from raftkv.client import SyncClient
 from tests.console.browser import choose_from_menu, sign_in
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.soak
-
 KEY, FOLDER = "keys/d%2Fkey", "keys/d%2F"
 REFUSAL = {"code": "forbidden", "detail": "refused by the test", "retryable": False}
 FILE = {"name": "a.txt", "mimeType": "text/plain", "buffer": b"uploaded"}
@@ -54,6 +52,7 @@ DIALOGS = {
     "revoke": Dialog("tokens", "Revoke spare", "Revoke"),
 }
 IN_THE_MENU = ("Copy as curl…", "Upload…", "Set TTL…", "Duplicate…")
+IN_EVERY_RUN = ("compare", "delete", "delete folder", "new token")  # The others are soak tests.
 
 
 @pytest.fixture(scope="module")
@@ -123,7 +122,9 @@ def prepare(case, admin, console):
     return page
 
 
-@pytest.mark.parametrize("name", DIALOGS)
+@pytest.mark.parametrize(
+    "name", [name if name in IN_EVERY_RUN else pytest.param(name, marks=pytest.mark.soak) for name in DIALOGS]
+)
 def test_a_dialog_survives_double_clicks_repeated_enter_and_back(admin, console, name):
     case = DIALOGS[name]
     page = prepare(case, admin, console)
