@@ -209,6 +209,14 @@ def test_typing_while_a_new_key_loads_is_kept(tab, client):
         tab.holds("typed")
 
 
+def test_a_second_enter_in_new_key_is_not_part_of_the_value(tab, client):
+    tab.open("e/key", "old")
+    tab.press("New key")
+    tab.page.keyboard.type("fresh\n\none\ntwo")
+    tab.save()
+    assert client.get("e/fresh").value == b"one\ntwo"
+
+
 @pytest.mark.parametrize(("shown", "other"), [("LF", "CRLF"), ("CRLF", "LF")])
 def test_only_the_user_changes_the_line_endings(tab, client, shown, other):
     ending = {"LF": "\n", "CRLF": "\r\n"}

@@ -97,9 +97,10 @@ class Dialog {
   }
 }
 
-/** The rest of a double click, or of a key that is held down, was not meant for what has just appeared under it. */
+/** The rest of a double click, or of a key that is held down, was not meant for what has just appeared under it.
+ * Nor was a second Enter meant for the editor, where it would begin the value with a line break. */
 function ignoreRepetition(event) {
-  hasChanged &&= event.repeat || event.detail > 1;
+  hasChanged &&= event.repeat || event.detail > 1 || (event.key === 'Enter' && event.target.matches('textarea'));
   if (!hasChanged) return;
   event.preventDefault();
   event.stopImmediatePropagation();
