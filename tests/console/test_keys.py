@@ -368,6 +368,26 @@ def test_the_history_continues_within_a_revision_and_ends(
     expect(page.locator("summary")).to_have_count(120)
     expect(more).to_be_hidden()
     assert len(set(page.locator("summary").all_inner_texts())) == 120
+    expect(page.get_by_text("may be missing")).to_have_count(0)
+
+
+def test_show_more_says_when_it_skips_the_rest_of_a_revision(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
+    client.batch(({"op": "put", "key": f"cut/{n}", "value": ""} for n in range(60)), lambda result: None)
+    client.delete_prefix("cut/")
+    page = open_page(nodes.api_url("n1"), view="changes")
+    page.get_by_label("Key prefix").fill("cut/")
+    page.keyboard.press("Enter")
+    expect(page.locator("summary")).to_have_count(50)
+    # The node's limit on a page, in items or bytes, allows no more than these.
+    page.route(
+        "**/v1/history?*",
+        lambda route: route.continue_(url=route.request.url.replace("limit=100", "limit=50")),
+    )
+    page.get_by_role("button", name="Show more").click()
+    expect(page.locator("summary")).to_have_count(100)
+    assert "may be missing" in page.locator("change-list li").nth(49).inner_text()
 
 
 def test_a_slow_refresh_does_not_undo_show_more(

@@ -2,7 +2,7 @@
 
 import { follow, read } from './api.js';
 import { differenceOf, newPart } from './difference.js';
-import { Part, button, make, textField } from './elements.js';
+import { Part, button, make, quiet, textField } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
 import { readable, scopeNote } from './session.js';
 import { moment, bytes as size } from './units.js';
@@ -49,8 +49,10 @@ class ChangeList extends Part {
     const rows = [...this.list.children].filter(({ change }) => change.revision === revision);
     const shown = new Set(rows.map(({ change }) => idOf(change)));
     let page = await this.read(shown.size + PAGE, revision + 1);
-    if (page.changes.every((each) => shown.has(idOf(each)))) page = await this.read(shown.size + PAGE, revision);
+    const isStuck = page.changes.every((each) => shown.has(idOf(each))); // No page can begin within a revision.
+    if (isStuck) page = await this.read(shown.size + PAGE, revision);
     if (last !== this.list.lastChild) return;
+    if (isStuck && shown.size > 1) last.append(quiet(`Further changes of revision ${revision} may be missing.`));
     this.list.append(...page.changes.filter((each) => !shown.has(idOf(each))).map((each) => this.row(each, each.time)));
     this.wanted = Math.max(PAGE, this.list.childElementCount);
     this.showPage(page, shown.size + PAGE);
