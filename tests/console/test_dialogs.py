@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
-from tests.console.browser import choose_from_menu, sign_in
+from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.support.waiting import wait_until
 
 KEY, FOLDER = "keys/d%2Fkey", "keys/d%2F"
@@ -262,8 +262,14 @@ def test_delegated_tokens_show_their_limit_and_identity(nodes, admin, console):
     page.get_by_role("button", name="Revoke head").click()
     page.get_by_role("button", name="Hand them over").dblclick()
     expect(page.get_by_role("dialog", name="Take over these tokens?")).to_be_visible()
+    assert twins[1]["id"] in page.locator("dialog").inner_text()
     page.keyboard.press("Enter")
     expect(page.locator("dialog")).to_have_count(0)
+
+    admin.set_token_quota(twins[1]["id"], leases_max=1)
+    visit(page, "Usage")
+    page.get_by_role("button", name="Edit the quota of token twin").click()
+    assert twins[1]["id"] in page.locator("dialog h2").inner_text()
 
     page = console("tokens", twins[0]["token"])  # It can't list its creator.
     expect(page.get_by_role("row", name=twins[0]["id"])).to_contain_text("its creator’s, if any")

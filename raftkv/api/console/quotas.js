@@ -98,7 +98,8 @@ class QuotaList extends Part {
   }
 }
 
-const ownerOf = ({ token, name, prefix }) => (token ? `token ${name ?? token}` : visibleKey(prefix) || 'every key');
+const ownerOf = ({ token, name, prefix }) =>
+  token ? `token ${name ? `${name} (${token})` : token}` : visibleKey(prefix) || 'every key';
 
 async function ownerField(kind) {
   // A forgotten prefix must not limit every key.

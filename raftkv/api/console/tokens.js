@@ -136,7 +136,7 @@ async function askToHandOver(path, revoke) {
   const { tokens } = await handOver({ dry_run: true });
   const list = table('After the handover', ['Token', 'Revoked with', 'Expires', 'Rate limit', 'Will not regain']);
   const rows = tokens.map(({ id, name, ends_with: creator, expires, rate, previous_rate: before, withdrawn }) => [
-    ...[id, name, creator ? 'your token' : 'no other token', describeExpiry(expires)],
+    ...[id, `${name} (${id})`, creator ? 'your token' : 'no other token', describeExpiry(expires)],
     describeRate(rate) + (rate === before ? '' : ` (was ${describeRate(before)})`),
     withdrawn.map(describeGrant),
   ]);
