@@ -180,6 +180,66 @@ def test_a_dialog_survives_double_clicks_repeated_enter_and_back(admin, console,
     assert (held, dialog.count()) == ([], name == "new token")
 
 
+@pytest.mark.soak
+def test_the_handover_survives_double_clicks_repeated_enter_and_back(nodes, admin, console):
+    leaver = admin.create_token("leaver", [("admin", "d/")])
+    with SyncClient(nodes.api_urls(), token=leaver["token"]) as client:
+        kept = client.create_token("kept-on", [("read", "d/")])
+    page = console("tokens")
+    step = page.get_by_role("dialog", name="Take over these tokens?")
+
+    def open_step():
+        page.get_by_role("button", name="Revoke leaver").dblclick()
+        page.get_by_role("button", name="Hand them over").dblclick()
+        expect(step).to_be_visible()
+
+    open_step()
+    page.go_back()
+    expect(page.locator("dialog")).to_have_count(0)
+    page.go_forward()
+
+    open_step()
+    for _ in range(3):  # These cancel it, open the first step again, and cancel that.
+        page.keyboard.press("Enter")
+        wait_for_user(page)
+    expect(page.locator("dialog")).to_have_count(0)
+    assert {token["id"]: token["ends_with"] for token in admin.tokens()}[kept["id"]] == leaver["id"]
+
+    open_step()
+    held = hold_writes(page)
+    step.get_by_role("button", name="Hand over and revoke").dblclick()
+    for method in ("POST", "DELETE"):
+        wait_until(lambda: page.evaluate("true") and held)
+        page.keyboard.press("Enter")
+        go_back_in_vain(page)
+        assert [route.request.method for route in held] == [method]
+        held.pop().continue_()
+    expect(page.get_by_text("Revoked leaver.")).to_be_visible()
+    assert kept["id"] in [token["id"] for token in admin.tokens()]
+
+
+@pytest.mark.soak
+def test_the_offer_of_a_command_survives_double_clicks_repeated_enter_and_back(admin, console):
+    admin.batch(({"key": f"many/{n}", "value": ""} for n in range(200)), lambda _: None)
+    page = console("keys/many%2F")
+    step = page.get_by_role("dialog", name="Use the command line")
+    page.get_by_role("button", name="Duplicate…").click()
+    page.get_by_role("button", name="Duplicate", exact=True).dblclick()
+    expect(step).to_contain_text("raftkv kv cp")
+    page.go_back()
+    expect(page.locator("dialog")).to_have_count(0)
+    page.go_forward()
+
+    page.get_by_role("button", name="Delete folder…").click()
+    page.get_by_role("button", name="Delete", exact=True).click()
+    undo = page.get_by_role("button", name="Undo", exact=True)
+    for _ in range(2):  # Closing it leaves Undo, which shows the command again.
+        undo.dblclick()
+        expect(step).to_contain_text("raftkv kv revert")
+        page.keyboard.press("Enter")
+        expect(page.locator("dialog")).to_have_count(0)
+
+
 def test_only_done_closes_the_secret(nodes, console):
     page = console("tokens")
     page.get_by_role("button", name="New token").click()
