@@ -10,10 +10,12 @@ import pytest
 
 from raftkv.objects import Replica, ReplicaError, ReplList, SyncObjConsumer, hook, hooks, replica, replicated
 from raftkv.objects.log import Rule
+from raftkv.objects.replication import replicator
 from tests.embedded.older_writers import writing_with
 from tests.support.waiting import until
 
 FIRST_SEGMENT = "app/log/000000000001"
+LONG_NAME = "Ada" * 1000  # It makes the state larger than the log of a later call.
 DECORATOR = (
     r'welcome \(.*test_undeclared_hooks.py:\d+\).*@raftkv.objects.hook\(match="arguments", name=".*welcome"\)'
 )
@@ -98,16 +100,27 @@ async def test_processes_stop_if_only_one_has_the_function(store, writer: int) -
     assert await store.get(FIRST_SEGMENT) is not None
 
 
-async def test_a_process_that_joins_later_is_compared_too(store, monkeypatch) -> None:
-    monkeypatch.setattr(replica, "ENTRY_OVERHEAD_BYTES", 5000)  # so that one entry outgrows the state
+async def test_a_process_that_joins_later_is_compared_too(store) -> None:
     async with Process(store, listens=True) as one:
-        await one.door.enter("Ada")
+        await one.door.enter(LONG_NAME)
         await until(lambda: FIRST_SEGMENT not in store._values)
         async with Process(store) as two:
-            assert two.guests.rawData() == ["Ada"]
+            assert two.guests.rawData() == [LONG_NAME]
             await one.door.enter("Bob")
             await one.stops_with(DECORATOR)
             await two.stops_with("diverged")
+
+
+async def test_a_restart_keeps_the_calls_of_a_function_that_is_registered_after_the_replay(
+    store, monkeypatch
+) -> None:
+    monkeypatch.setattr(replicator, "COMPARED_BYTES_PER_S", 0.001)
+    async with Process(store, listens=True) as one:
+        await one.door.enter(LONG_NAME)
+        await until(lambda: FIRST_SEGMENT not in store._values)
+        await one.door.enter("Bob")
+    async with Process(store) as later:
+        assert later.guests.rawData() == [LONG_NAME, "Bob"]
 
 
 @pytest.mark.parametrize(("declares", "choice"), [(True, None), (False, "declared")])

@@ -31,8 +31,8 @@ class UndeclaredHooks:
         self._suspect: str | None = None  # the advice about the latest one
         self._seen: set[str] = set()  # the suspects, and the methods of the last row
         # Both are about the entries since the state was last compared.
-        self.has_run_suspect = False
-        self.has_new_doubt = False
+        self.needs_comparison = False
+        self.has_new_doubt = False  # If so, the comparison can't wait.
 
     def note_entry(self, entry: Entry) -> None:
         """Call this for each entry, before it is applied."""
@@ -48,12 +48,12 @@ class UndeclaredHooks:
             self._doubt(label)
 
     def note_suspect(self, suspect: GuessedHook) -> None:
-        self.has_run_suspect = True
+        self.needs_comparison = True
         if self._doubt(f"{suspect.name} {suspect.location}"):
             self._suspect = self._advice_on(suspect)
 
     def note_comparison(self) -> None:
-        self.has_run_suspect = self.has_new_doubt = False
+        self.needs_comparison = self.has_new_doubt = False
 
     def check_may_write(self) -> None:
         """Raises ReplicaError if a declared entry would turn the hooks of older processes into nested
@@ -85,6 +85,7 @@ class UndeclaredHooks:
         is_new = subject not in self._seen
         self._seen.add(subject)
         self.has_new_doubt |= is_new
+        self.needs_comparison |= is_new
         return is_new
 
     def _advice_on(self, suspect: GuessedHook) -> str:

@@ -39,6 +39,9 @@ from raftkv.system.futures import Completion
 
 log = logging.getLogger("raftkv.objects")
 
+# A dispatch table brings checkpoints forward for as long as it is in use, so their traffic needs a bound.
+COMPARED_BYTES_PER_S: Final = 16 << 10
+
 # Opens a watch for the updates after a revision. For None, it begins with a listing.
 OpenUpdates = Callable[[int | None], AsyncGenerator[Update, None]]
 
@@ -78,7 +81,7 @@ class Replicator:
         self._sizes = sizes
         self._timing = timing
         self._stopped = stopped
-        self._is_comparing = False
+        self._is_comparing = self._is_stopping = False
         self._loop = asyncio.get_running_loop()
         self._tasks = asyncio.TaskGroup()
         self._monitor = Monitor(stopped)
@@ -127,6 +130,8 @@ class Replicator:
 
     async def stop(self) -> None:
         """Gives outstanding calls and checkpoints the client's timeout, and then stops all parts."""
+        self._is_stopping = True
+        self._monitor.notify()
         try:
             with suppress(Exception):  # The calls that are left fail, and say why.
                 async with asyncio.timeout_at(self._requests.deadline()):
@@ -172,7 +177,7 @@ class Replicator:
         await asyncio.wait([self._main_task])
 
     def _has_written_everything(self) -> bool:
-        has_comparison = self._is_comparing or self._player.is_comparison_due
+        has_comparison = self._is_comparing or self._consumers.undeclared.needs_comparison
         return self._outbox.is_empty and not self._checkpointer.has_writes_left and not has_comparison
 
     async def _run(self) -> None:
@@ -217,7 +222,12 @@ class Replicator:
         """Has all processes compare their states, when `older/undeclared.py` asks for that."""
         player, undeclared = self._player, self._consumers.undeclared
         while True:
-            await self._monitor.until(lambda: player.is_loaded and player.is_comparison_due)
+            await self._monitor.until(lambda: player.is_loaded and undeclared.needs_comparison)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(player.checkpoint_bytes / COMPARED_BYTES_PER_S):
+                    await self._monitor.until(lambda: undeclared.has_new_doubt or self._is_stopping)
+            if not undeclared.needs_comparison:  # Another checkpoint has served for it.
+                continue
             self._is_comparing = True
             batch = CallBatch(token=player.new_comparison_token(), segment=player.segment.number + 1)
             try:
