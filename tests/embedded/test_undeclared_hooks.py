@@ -8,14 +8,15 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from raftkv.objects import Replica, ReplicaError, ReplList, SyncObjConsumer, hook, hooks, replica, replicated
-from raftkv.objects.log import Rule
+from raftkv.objects import Replica, ReplicaError, ReplList, SyncObjConsumer, hook, hooks, replicated
+from raftkv.objects.log import Log, Rule
 from raftkv.objects.replication import replicator
 from tests.embedded.older_writers import writing_with
 from tests.support.waiting import until
 
 FIRST_SEGMENT = "app/log/000000000001"
 LONG_NAME = "Ada" * 1000  # It makes the state larger than the log of a later call.
+DISPUTE_TURNS = 200  # of the event loop, in which the store in memory does all its work
 DECORATOR = (
     r'welcome \(.*test_undeclared_hooks.py:\d+\).*@raftkv.objects.hook\(match="arguments", name=".*welcome"\)'
 )
@@ -70,9 +71,16 @@ class Process:
 
 @pytest.fixture(autouse=True)
 def _new_program(store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has declared no hook yet, and has time to dispute a checkpoint."""
+    """It has declared no hook yet, and has time to dispute a checkpoint, however busy the machine is."""
+    truncate = Log.truncate
+
+    async def truncate_last(call_log: Log, segment: int) -> None:
+        for _ in range(DISPUTE_TURNS):
+            await asyncio.sleep(0)
+        await truncate(call_log, segment)
+
     monkeypatch.setattr(hooks, "_declared", threading.Event())
-    monkeypatch.setattr(replica, "DISPUTE_S", 0.1)
+    monkeypatch.setattr(Log, "truncate", truncate_last)
 
 
 async def write_older_log(store, rule: Rule = Rule.GUESSED_ONCE, *, listens: bool = True) -> None:
