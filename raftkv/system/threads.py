@@ -46,7 +46,11 @@ def start_real_thread(work: Callable[[], None]) -> None:
 def end_real_thread() -> None:
     """Frees the hub of a thread from `start_real_thread`, which must call this as it ends. gevent keeps the
     hub's descriptors open otherwise (gevent issue 1601)."""
-    import_module("gevent").get_hub().destroy(destroy_loop=True)
+    hub = import_module("gevent").get_hub()
+    loop = hub.loop
+    hub.destroy(destroy_loop=False)
+    hub.throw()  # Its greenlet is still suspended, and would keep the thread's frames in memory for good.
+    loop.destroy()
 
 
 class Wakeup:

@@ -199,20 +199,24 @@ def test_under_gevent_clients_work_and_a_node_refuses(raftkv_node, tmp_path: Pat
 
 GEVENT_CLIENTS = """
 from gevent import monkey; monkey.patch_all()
-import os, sys
+import gc, os, sys
+from gevent.hub import Hub
 from raftkv.client import SyncClient
 
 for _ in range(4):
     with SyncClient(sys.argv[1]) as client, client.lock("job"):
         client.incr("count")
     print(len(os.listdir("/dev/fd")))
+gc.collect()
+print(sum(type(each) is Hub for each in gc.get_objects()))
 """
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_under_gevent_a_closed_client_leaves_no_descriptor(raftkv_node, host: str) -> None:
-    counts = run("-c", GEVENT_CLIENTS, raftkv_node.url.replace("127.0.0.1", host)).split()
+def test_under_gevent_a_closed_client_leaves_no_descriptor_or_hub(raftkv_node, host: str) -> None:
+    *counts, hubs = run("-c", GEVENT_CLIENTS, raftkv_node.url.replace("127.0.0.1", host)).split()
     assert counts == [counts[0]] * 4
+    assert int(hubs) <= 4  # The main thread has one, and a client's thread may still be ending.
 
 
 LOOPS = """
