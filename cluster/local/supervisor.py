@@ -137,12 +137,9 @@ class NodeSupervisor:
             raise click.ClickException(f"the cluster did not start, and no node is left running. {cause}")
 
     def _why_token_is_rejected(self) -> str:
-        token, up = _quoted(self._cluster.token_path), command_for("up", self._cluster.data_dir)
         if not self._cluster.auth:
-            return (
-                f"It has tokens. To require them, copy one of its administrator tokens to {token}, and start "
-                f"it with `{up} --auth`. To serve every key without a token, use `{up} --no-auth`."
-            )
+            return f"It has tokens. {_auth_choices(self._cluster)}"
+        token, up = _quoted(self._cluster.token_path), command_for("up", self._cluster.data_dir)
         return (
             "It rejects the administrator token. A restored cluster uses the tokens of the original "
             f"cluster: copy one to {token}, and start it with `{up}` and any --auto-restore. If you have "
@@ -272,6 +269,8 @@ class Announcer:
         self._waits_for: dict[str, str] = {}  # The last reported reason why each node is not ready.
         self._restore_step = ""
         self._other_tokens = f"this cluster has other tokens: put yours into {cluster.token_path}"
+        if not cluster.auth:
+            self._other_tokens = f"this cluster has tokens. {_auth_choices(cluster)}"
         # This is set if every node rejects our token, so that waiting won't help.
         self.is_token_rejected = False
 
@@ -398,6 +397,14 @@ class Announcer:
         if self._cluster.auth:  # /docs then needs a token, which a link can't carry.
             reference = f"(sign in with the token in {token}, and choose API for the reference)"
         _print(f"The console is at {urls[0]}/ {reference}")
+
+
+def _auth_choices(cluster: LocalCluster) -> str:
+    token, up = _quoted(cluster.token_path), command_for("up", cluster.data_dir)
+    return (
+        f"To require them, copy one of its administrator tokens to {token}, and start it with `{up} --auth`. "
+        f"To serve every key without a token, use `{up} --no-auth`."
+    )
 
 
 def _describe_response(code: int, body: bytes) -> str:

@@ -19,6 +19,7 @@ from random import Random
 import pytest
 
 from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
+from cluster.local.nodes import Reply
 from cluster.local.supervisor import Announcer, NodeSupervisor, cause_of
 from raftkv.client import SyncClient
 from tests.cluster.foreground import Up, alive, pid_of, refused, wait_until
@@ -177,6 +178,18 @@ def test_cluster_is_not_ready_until_its_leader_is_known(
         up.report_changes({"n1": {"role": "leader", "leader": "n1", "term": 1}})
         assert "ready: 1 of 1 nodes" in capsys.readouterr().out
     assert (tmp_path / "leader.pid").read_text() == "57\n"
+
+
+def test_a_cluster_with_tokens_is_told_which_flags_start_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Without `--auth`, the token file is not read, so filling it would not help."""
+    with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
+        patched.setattr(cluster, "alive", lambda name: True)
+        patched.setattr(cluster, "get", lambda name, path: Reply(200 if path == "/readyz" else 401, b""))
+        patched.setattr("cluster.local.supervisor.STUCK_SECONDS", 0)
+        Announcer(cluster).report_changes({})
+    assert re.search("not ready yet.* --auth`.* --no-auth`", capsys.readouterr().out)
 
 
 def test_an_automatic_restore_is_reported_in_steps_unless_it_is_blocked(
