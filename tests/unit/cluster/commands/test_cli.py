@@ -682,6 +682,17 @@ def test_status_fits_the_terminal_and_leaves_nothing_out(
     assert max(map(len, result.stderr.splitlines())) <= max(width, 80)
 
 
+def test_the_example_of_serve_has_valid_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Only the settings are loaded, because the addresses belong to other machines.
+    monkeypatch.setattr("cluster.commands.setup.serve._check", lambda config, storage: 0)
+    (tmp_path / "secret").write_text("0123456789abcdef")
+    (tmp_path / "admin-token").write_text(run("token", "generate").stdout)
+    example = run("serve", "--help").stdout.partition("  raftkv serve --name")[2].partition("\n\n")[0]
+    words = example.replace("\\", "").replace("/etc/raftkv", str(tmp_path)).split()
+    result = run("serve", "--check", "--name", *words)
+    assert result.exit_code == 0, result.stderr
+
+
 def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_SECRET", "0123456789abcdef")
     words = ["serve", "--check", "--name", "n1", "--data-dir", "/nowhere", "--member", "n1=h:1,http://h:2"]
