@@ -60,7 +60,7 @@ class TokenCreated(Token, AtRevision):
     warning: NotRequired[
         Annotated[
             str,
-            doc("Present if the lifetime was shortened to that of the creator, or authentication is off."),
+            doc("Present if the lifetime was shortened to that of the creator."),
         ]
     ]
     token: NotRequired[
