@@ -231,7 +231,7 @@ def test_a_member_of_the_old_cluster_is_refused_by_the_new_one(tmp_path: Path) -
     shutil.copy(tmp_path / "old" / "secret", tmp_path / "new" / "secret")
     shutil.rmtree(tmp_path / "new" / "n3")
     shutil.move(tmp_path / "old" / "n3", tmp_path / "new" / "n3")
-    with LocalCluster(tmp_path / "new", base_port=base_port) as new:
+    with LocalCluster(tmp_path / "new", base_port=base_port, extra_args=("--snapshots", "none")) as new:
         new.start_all()
         new.wait_ready(("n1", "n2"))
         wait(lambda: not new.alive("n3"), "the refusal of the old member")

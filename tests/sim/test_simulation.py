@@ -27,7 +27,7 @@ def test_no_seed_violates_an_invariant(nodes: int, seeds: int) -> None:
             assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
-@pytest.mark.parametrize(("nodes", "start", "seeds"), [(3, 0, 17), (5, 8, 10)])
+@pytest.mark.parametrize(("nodes", "start", "seeds"), [(3, 29, 20), (5, 26, 10)])
 def test_no_seed_violates_an_invariant_during_membership_changes(nodes: int, start: int, seeds: int) -> None:
     result = simulate("--members", "--nodes", str(nodes), "--start", str(start), "--seeds", str(seeds))
 
