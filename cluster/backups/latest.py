@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Final, Self
 
 from cluster.backups.verification import Coverage, Verified
-from raftkv.backup.layout.snapshots import read_object_table
 from raftkv.backup.reading.moments import text_of
 from raftkv.backup.reading.recovery import Target
 from raftkv.backup.reading.timeline import Timeline
@@ -23,7 +22,6 @@ from raftkv.backup.repair.check import Check
 from raftkv.backup.tiered.copying import PARTS_PER_THREAD, THREADS
 from raftkv.backup.tiered.objects import PART_BYTES
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
-from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.node.drill import MEMORY_SHARE
 from raftkv.service.resources import memory_available, memory_limit, memory_resident
@@ -80,20 +78,6 @@ def value_threads() -> int:
     # Reading, checking and writing a part make copies of it, which double the memory.
     available, needed = memory_available(), 2 * THREADS * PARTS_PER_THREAD * PART_BYTES
     return THREADS if available is None or available * MEMORY_SHARE >= needed else 1
-
-
-def needs_replay(timeline: Timeline, manifest: Manifest) -> bool:
-    """Whether a restore may read more than this snapshot, its values and the log after it."""
-    if timeline.last_index <= manifest.index:
-        return False
-    if any(each.index > manifest.index for each in timeline.catalogue.intact):
-        return True
-    # Every object of offloaded values is reserved before it is used.
-    if any(each.state == "reserved" for each in read_object_table(timeline.snapshots, manifest).scan()):
-        return True
-    with suppress(ValueError):
-        return any(isinstance(each, ReserveObject) for each in timeline.commands_after(manifest.index))
-    return True
 
 
 def verify_latest(check: Check, timeline: Timeline) -> Verified:

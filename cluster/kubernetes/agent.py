@@ -290,8 +290,8 @@ def _urls_by_name(store: str, mirror: str) -> dict[str, str]:
 
 def _consent(plan: RecoveryPlan) -> list[str]:
     accepted = plan.request.accept_loss
-    loss = "--strict" if accepted is None else f"--accept-loss={accepted}"
-    return [loss, "--skip-lost-values"] if plan.request.skip_lost_values else [loss]
+    loss = [] if accepted is None else [f"--accept-loss={accepted}"]
+    return [*loss, "--skip-lost-values"] if plan.request.skip_lost_values else loss
 
 
 def _raftkv(*arguments: str) -> str:

@@ -11,7 +11,7 @@ auto_restore.py     the process that does this for a node
 etcd_snapshot.py    a file of `etcdctl snapshot save` as the source of a restore
 values.py           copies and fetches offloaded values
 survivors.py        counts the keys and leases that a restored cluster will have
-branches.py         judges whether another cluster has writes that a restore would discard
+branches.py         describes another cluster whose writes a restore would discard
 later_writes.py     finds the members and backups that are ahead of a surviving disk
 source_check.py     uses both to stop a restore that would discard writes
 inspection.py       reads what `--auto-restore` must know about a store

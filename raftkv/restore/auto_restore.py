@@ -140,7 +140,7 @@ def _stage(request: Request, planned: Membership, target: Target, report: Callab
         shared_id=planned.cluster,
         automatic=planned,
         keys=request.keys,
-        loss=None,  # The decision has included the checks of a strict restore.
+        loss=None,  # The decision has included the checks of a manual restore.
     )
     recovered, restored = restore_from(url, target, new, report, _progress_lines(report))
     return Staged(restored.membership, recovered.machine.revision, text_of(recovered.last_write_ms))

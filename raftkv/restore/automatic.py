@@ -50,7 +50,7 @@ class Current:
     cluster: str
     members: tuple[Member, ...] = ()  # its latest members; empty if its backup is unreadable
     is_mirror_missing: bool = False  # It had a mirror, and this node's `--mirror` is empty.
-    possible_losses: tuple[str, ...] = ()  # what a strict restore would reject, or warn of
+    possible_losses: tuple[str, ...] = ()  # what a manual restore would reject, or warn of
     membership: Membership | None = None  # its latest one, which has its protections
 
 

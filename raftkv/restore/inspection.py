@@ -110,7 +110,7 @@ def _examine(
     backup, warnings = BackupHistory(store, cluster), list[str]()
     if (membership := backup.last_membership()) is None:
         return Current(cluster)
-    policy = LossPolicy(is_strict=True, other_stores=(mirror_url,), warn=warnings.append)
+    policy = LossPolicy(other_stores=(mirror_url,), warn=warnings.append)
     check = SourceCheck(store, url, Target(cluster=cluster), lambda _: None, is_drill=False)
     check.find_possible_losses(url, policy, open_store)
     losses = filter(None, (*check.losses, *warnings, staleness_of(backup)))

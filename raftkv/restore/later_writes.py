@@ -5,7 +5,7 @@ mislead: a member without a leader has not applied the end of its log, and a dep
 entries raise its revision.
 
 `raftkv cluster recover` rebuilds a cluster from such a disk (`Salvaged`), and would lose those writes. A
-strict restore compares its source in the same way (`source_check.py`).
+restore compares its source in the same way (`source_check.py`).
 """
 
 from __future__ import annotations

@@ -215,13 +215,10 @@ class _Restore:
         """Other machines follow the plan of the first without this check, because by then the new cluster may
         itself be a successor in the store."""
         new = self.new
-        if new.is_copy or new.loss is None or not (new.loss.is_strict or len(source.clusters()) > 1):
+        if new.is_copy or new.loss is None:
             return
         check = SourceCheck(source, self.url, self.target, self.report, is_drill=new.is_drill)
-        if new.loss.is_strict:
-            check.find_possible_losses(new.store.url, new.loss, partial(open_store, keys=new.keys.keys))
-        else:
-            check.find_evident_losses()
+        check.find_possible_losses(new.store.url, new.loss, partial(open_store, keys=new.keys.keys))
         check.require_consent(new.loss.accepted_revision)
 
     def _copy_values(

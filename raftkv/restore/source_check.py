@@ -13,11 +13,10 @@ from dataclasses import dataclass
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Target, choose_cluster
-from raftkv.backup.reading.survey import Relation
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.reading.timeline import Timeline
-from raftkv.errors import BadRequest, RaftkvError
-from raftkv.restore.branches import advice, has_taken_over
+from raftkv.errors import BadRequest, RaftkvError, StoreUnavailable
+from raftkv.restore.branches import advice
 from raftkv.restore.later_writes import (
     OpenStore,
     OwnLog,
@@ -30,11 +29,10 @@ from raftkv.restore.later_writes import (
 
 @dataclass(frozen=True, slots=True)
 class LossPolicy:
-    """The options `--strict` and `--accept-loss` of a restore."""
+    """Which writes a restore may discard, and where it looks for them."""
 
-    is_strict: bool = False
     accepted_revision: int | None = None
-    other_stores: tuple[str, ...] = ()  # A strict restore compares these too, if it can.
+    other_stores: tuple[str, ...] = ()  # These are compared too, if they can be read.
     warn: Callable[[str], None] = lambda _: None  # It is told of the stores that could not be compared.
 
 
@@ -51,24 +49,11 @@ class SourceCheck:
         self._wants_newest = target == Target(cluster=target.cluster)
         self.losses: dict[str, int] = {}  # the revision that accepts each
 
-    def find_evident_losses(self) -> None:
-        """Counts a branch only if the restore asks for the newest state, and this cluster evidently does not
-        have it. A scheduled drill must not fail because of an abandoned restore. But it does fail after an
-        automatic one, even before the first write, because nobody has pointed it at the new cluster."""
-        replacement = self._survey.replacement(self._own.cluster) if self._is_drill else None
-        for relation, branch, text in self._branches(self._source, self._url, on_unreadable=lambda _: None):
-            if self._wants_newest and (
-                branch.cluster == replacement or has_taken_over(relation, branch, self._own)
-            ):
-                self.losses[text] = branch.last_revision
-            elif relation is not Relation.SUCCESSOR:  # Every read of a backup warns of those.
-                self._report(f"WARNING: {text}")
-
     def find_possible_losses(self, new_url: str, policy: LossPolicy, open_store: OpenStore) -> None:
         """Counts every branch and every later backup, in all stores that can be found.
 
-        The source and the new cluster's store must be readable. Any other only causes a warning, because the
-        loss of the cluster's store is the usual reason to restore a download or a mirror.
+        If the new cluster's store can't be read, that needs consent too. Any other only causes a warning,
+        because the loss of the cluster's store is the usual reason to restore a download or a mirror.
         """
         own, searched = self._own, set[str]()
 
@@ -78,8 +63,11 @@ class SourceCheck:
                 self._compare(store, url, policy.warn)
 
         compare(self._source, self._url)
-        with open_store(new_url) as store:  # If this restore has run before, its cluster has backed up there.
-            compare(store, new_url)
+        try:  # If this restore has run before, its cluster has backed up there.
+            with open_store(new_url) as store:
+                compare(store, new_url)
+        except StoreUnavailable as error:
+            self._add_unchecked(f"{location_of(new_url)} may have later writes, but can't be read: {error}")
         if moved_to := successor_of(own.store, own.cluster):
             self._add_unchecked(f"the cluster has moved to {moved_to}: restore from that backup store")
         membership = own.last_membership()
@@ -115,16 +103,16 @@ class SourceCheck:
         raise BadRequest(
             f"the backup of cluster {self._own.cluster} {problem}:\n"
             + "".join(f"  {loss}\n" for loss in self.losses)
-            + "To discard those writes, stop any clients that still write there, and run `raftkv backup "
-            f"restore` or `raftkv backup drill` with --accept-loss {revision}\n"
+            + "To discard those writes, stop any clients that still write there, and add "
+            f"--accept-loss {revision}\n"
             "To use this backup without replacing any cluster, add --copy. Nothing was changed."
         )
 
     def _compare(self, store: BackupStore, url: str, warn: Callable[[str], None]) -> None:
         only_warns = self._is_drill and store is not self._source  # A drill tests only its source.
-        for _, branch, text in self._branches(store, url, warn if only_warns else self._add_unchecked):
+        for branch, text in self._branches(store, url, warn if only_warns else self._add_unchecked):
             if only_warns:
-                warn(f"a strict restore of this backup needs --accept-loss, because {text}")
+                warn(f"a restore of this backup needs --accept-loss, because {text}")
             else:
                 self.losses[text] = branch.last_revision
         # Whoever names a restore point has chosen to discard this cluster's writes after it.
@@ -139,7 +127,7 @@ class SourceCheck:
             for later in in_backup(own, other, url, warn):
                 text = f"it ends at revision {own.revision}, but {store.url} {later.advice}"
                 if self._is_drill:  # Every download and mirror of a cluster that accepts writes is behind.
-                    warn(f"a strict restore of this backup needs --accept-loss, because {text}")
+                    warn(f"a restore of this backup needs --accept-loss, because {text}")
                 else:
                     self.losses[text] = later.revision
         except RaftkvError as error:  # That damage may be why another source was chosen.
@@ -147,13 +135,13 @@ class SourceCheck:
 
     def _branches(
         self, store: BackupStore, url: str, on_unreadable: Callable[[str], None]
-    ) -> Iterator[tuple[Relation, Timeline, str]]:
+    ) -> Iterator[tuple[Timeline, str]]:
         own, survey = self._own, self._survey if store is self._source else read_survey(store)
         for other, relation in survey.branches(
             own.cluster, self._ancestors, own.last_revision, on_unreadable, own
         ):
             branch = survey.backup(other)
-            yield relation, branch, f"cluster {other} {advice(relation, branch, url)}"
+            yield branch, f"cluster {other} {advice(relation, branch, url)}"
 
     def _add_unchecked(self, problem: str) -> None:
         self.losses[problem] = self._own.last_revision

@@ -50,7 +50,9 @@ def test_hosts(tmp_path, monkeypatch):
 
         pids = admin.pids()
         (restore,) = (step.text for step in steps(DISKS, "With systemd"))
-        assert "2001" in operator.fails(restore.replace("--strict", "--to-time 2001-01-01T00:00:00Z"))
+        assert "2001" in operator.fails(
+            restore.replace("target=(", "target=(--to-time 2001-01-01T00:00:00Z ")
+        )
         assert "is ready" in operator.fails(restore)
         assert admin.pids() == pids
 

@@ -70,7 +70,7 @@ def requested(request):
 
 
 def test_a_rejection_starts_the_node_and_is_final(start, requested):
-    assert "--strict" in start(requested, "exit 2")
+    assert "cluster recover" in start(requested, "exit 2")
     assert not start(requested)
     assert not start(objects({"recover": REQUEST, "leaveSeconds": 1}, existing=requested))
     assert start(objects({"recover": REQUEST | {"attempt": 1}}, existing=requested), "exit 2")

@@ -32,11 +32,11 @@ class Operator:
         urls = [self.cluster.api_url(name) for name in names or self.cluster.names]
         return SyncClient(urls, tls=self.cluster.client_tls, token=self.cluster.token, timeout_s=60)
 
-    def run(self, *arguments: object) -> str:
-        """Runs a `raftkv` command, which must succeed."""
+    def run(self, *arguments: object, code: int = 0) -> str:
+        """Runs a `raftkv` command, which must exit with `code`."""
         env = {"RAFTKV_ENDPOINTS": ",".join(self.cluster.api_urls()), "RAFTKV_TOKEN": self.cluster.token}
         result = CliRunner().invoke(cli, list(map(str, arguments)), env=env, catch_exceptions=False)
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == code, result.output
         return result.output
 
     def alarms(self, node: str = "n1") -> dict[str, str]:

@@ -338,7 +338,7 @@ def test_the_last_node_is_copied_without_a_quorum(tmp_path: Path) -> None:
 
         stale = cluster.run("backup", "create", tmp_path / "stale")
 
-        assert (stale.returncode, "may be stale" in stale.stderr) == (0, True)
+        assert (stale.returncode, "may be stale" in stale.stderr) == (1, True)
         assert "earth" in cluster.run("backup", "export", "planet", "--from", tmp_path / "stale").stdout
 
 

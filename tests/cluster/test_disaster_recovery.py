@@ -243,7 +243,8 @@ def test_a_rehearsal_names_what_a_recovery_in_place_must_do_without(tmp_path):
         assert "no --copy" in site.raftkv(*rehearse, disk, "--in-place", code=2)
 
         kept = set_aside(disk)  # as by an attempt that was killed
-        site.raftkv(*recover, "--unsafe", "--in-place", "--data-dir", disk, "--snapshots", site.url("mirror"))
+        stores = ("--snapshots", site.url("mirror"), "--lost-store", site.url("store"))
+        site.raftkv(*recover, "--unsafe", "--in-place", "--data-dir", disk, *stores)
         site.restart(("--snapshots", site.url("mirror")))
         site.check("first")
         site.raftkv("backup", "create")
@@ -305,7 +306,7 @@ def test_the_alarm_after_a_recovery_without_the_backup_key_leads_to_working_back
         "RAFTKV_MEMBER": f"n1=127.0.0.1:{base_port + 1},http://127.0.0.1:{base_port} n2=[::1]:1,http://[::1]:2",
     }
     where = (f"--from={tmp_path}/nodes/n1", f"--data-dir={tmp_path}/nodes/n1", f"--lost-store={old}")
-    words = ["cluster", "recover", "--unsafe", "--strict", "--in-place", *where]
+    words = ["cluster", "recover", "--unsafe", "--in-place", *where]
     assert CliRunner().invoke(cli, words, env=environment).exit_code == 0
     with started(old, "b") as client:
         wait_until(lambda: "set --snapshots to a new, empty" in str(client.status()["alarms"]))

@@ -62,7 +62,8 @@ def test_cluster_recovers_from_the_newest_surviving_disk(
     assert "--unsafe" in refused.stderr
     assert "may be missing" in refused.stderr
     assert not new.node_dir("n1").exists()
-    result = recover("--unsafe", *args)
+    assert "form a quorum" in recover("--unsafe", *args).stderr
+    result = recover("--unsafe", "--assume-lost", *args)
     assert result.returncode == 0, result.stderr
     assert f"taken: {old.node_dir(leader)}" in result.stdout
     with new:

@@ -67,7 +67,8 @@ def test_either_history_is_kept_after_the_old_disk_returns(tmp_path, kept):
             [command], [member] = commands(advice, "restore"), operator.cluster.members()
             command[command.index("DIR")] = tmp_path / "new"
             operator.cluster.stop("n1")
-            operator.run(*command, f"--member=n1={member.peer},{member.client_url}", store)
+            command += [f"--member=n1={member.peer},{member.client_url}", store]
+            operator.run(*command, *re.findall(r"(--accept-loss) (\d+)", operator.run(*command, code=2))[0])
             operator.cluster.node_dir("n1").rename(tmp_path / "given-up")
             shutil.move(tmp_path / "new/n1", operator.cluster.node_dir("n1"))
             operator.cluster.start("n1")
@@ -93,7 +94,7 @@ def test_nightly_copies_continue_and_the_old_backups_are_accounted_for(tmp_path)
 
         new = write(operator, "new")
         operator.run("backup", "create", nightly)
-        operator.run("backup", "verify", "--strict", f"--from={nightly}")
+        operator.run("backup", "verify", f"--from={nightly}")
         assert '"new"' in operator.run("backup", "export", "--prefix=new", f"--from={nightly}")
 
         listed = map(

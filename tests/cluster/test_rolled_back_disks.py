@@ -53,7 +53,7 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         restart("--snapshots", store.as_uri())
 
         operator.sees("log_archive_failing", "set --snapshots and any --mirror to new, empty locations")
-        verified = backup("verify", "--strict")
+        verified = backup("verify")
         assert (verified.exit_code, "another history" in verified.stderr) == (1, True)
         downloaded = backup("download", "latest", str(tmp_path / "download"), "-o", "json")
         assert "another history" in json.loads(downloaded.stdout)["stale"]
@@ -61,7 +61,7 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         restart("--snapshots", (tmp_path / "empty").as_uri())
         wait_until(lambda: cluster.status("n1")["archive"]["uploads"])
         operator.finds_all_well()
-        assert backup("verify", "--strict").exit_code == 0
+        assert backup("verify").exit_code == 0
         assert files_in(store) == before
 
 
@@ -70,8 +70,8 @@ def test_a_download_after_a_rollback_has_the_tokens_that_its_source_knows(tmp_pa
     with operating(tmp_path, "--snapshots", store, auth=True) as operator, operator.client() as client:
         cluster = operator.cluster
 
-        def download(directory: str, *flags: str) -> set[str]:
-            operator.run("backup", "download", "latest", tmp_path / directory, *flags)
+        def download(directory: str, *flags: str, code: int = 0) -> set[str]:
+            operator.run("backup", "download", "latest", tmp_path / directory, *flags, code=code)
             with open_store((tmp_path / directory).as_uri(), ()) as copies:
                 tokens = BackupHistory(copies, client.status()["cluster_id"], print).newest_tokens()
             return {token.name for token in tokens} - {"bootstrap"}
@@ -92,7 +92,7 @@ def test_a_download_after_a_rollback_has_the_tokens_that_its_source_knows(tmp_pa
         wait_until(lambda: client.status()["archive"]["diverged"])
         client.revoke_token("kept")
 
-        assert download("through a node") == set()
+        assert download("through a node", code=1) == set()
         assert download("from the store", "--from", store) == {"kept", "later"}
 
 

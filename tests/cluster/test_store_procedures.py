@@ -146,10 +146,10 @@ def test_a_cluster_is_restored_from_its_mirror_and_recovered_from_a_disk(tmp_pat
         site.wait_mirrored(site.url("mirror"))
         site.kill_all()
 
-    def recover(name: str, store: str) -> Site:
+    def recover(name: str, store: str, *flags: str) -> Site:
         new = site.successor(name)
         disks = ("--from", site.node_dir("n1"), "--data-dir", new.node_dir("n1"), "--member", *new.members)
-        site.manual("raftkv cluster recover", "--unsafe", *disks, "--snapshots", site.url(store))
+        site.manual("raftkv cluster recover", "--unsafe", *disks, "--snapshots", site.url(store), *flags)
         return new
 
     recovered = recover("recovered", "third")
@@ -160,7 +160,7 @@ def test_a_cluster_is_restored_from_its_mirror_and_recovered_from_a_disk(tmp_pat
         *("--nodes", 1, "--base-port", restored.base_port),
         names={"raftkv-data": restored.data_dir},
     )
-    with recover("from-mirror", "mirror") as new:
+    with recover("from-mirror", "mirror", "--lost-store", site.url("store")) as new:
         new.flags["n1"] = ("--snapshots", site.url("mirror"))
         new.start_all()
         new.is_well()
@@ -503,7 +503,7 @@ def test_a_download_from_the_nodes_keeps_revoked_tokens_revoked(tmp_path: Path) 
         result = CliRunner().invoke(
             cli, ["backup", "download", "latest", str(tmp_path / "copy")], env=environment
         )
-        assert result.exit_code == 0, result.output
+        assert (result.exit_code, "the copy is kept" in result.stderr) == (1, True), result.output
 
     restored = recover(BackupStore(DirectoryBucket(tmp_path / "copy")), Target())
     assert {token.id for token in restored.machine.tokens} == valid

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import time
 from contextlib import closing
@@ -49,18 +48,16 @@ def check_scheduled_jobs(cluster: DeployedCluster, directory: Path, replaced: li
         assert result.returncode == code, result
         return result.stdout + (result.stderr if code else "")
 
-    def is_stale(name: str, *options: str) -> bool:
-        return bool(
-            json.loads(backup("download", "latest", directory / name, store, *options, "-ojson"))["stale"]
-        )
+    def download(name: str, *options: str, code: int = 0) -> str:
+        return backup("download", "latest", directory / name, store, *options, code=code)
 
     backup("create", nightly)
     for source in ((), (store,), (f"--from={nightly}",)):
-        backup("verify", "--strict", *source)
-    assert not is_stale("latest")
+        backup("verify", *source)
+    download("latest")
     for old in replaced:
-        assert "automatic" in backup("verify", "--strict", store, f"--cluster={old}", code=1)
-        assert is_stale(old, f"--cluster={old}")
+        assert "automatic" in backup("verify", store, f"--cluster={old}", code=1)
+        assert "stale" in download(old, f"--cluster={old}", code=1)
 
 
 @pytest.mark.needs("prometheus")

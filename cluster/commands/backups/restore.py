@@ -56,6 +56,7 @@ from raftkv.restore.source_check import LossPolicy
 from raftkv.restore.values import Destination, has_values
 
 CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
+ANY_REVISION = 1 << 64
 
 copy_option = click.option(
     "--copy",
@@ -70,25 +71,29 @@ def loss_options(command: Callable[..., None]) -> Callable[..., None]:
     """Adds `--strict` and `--accept-loss`, passed to the command as `loss`."""
 
     @click.option(
-        "--strict",
-        is_flag=True,
-        help="Fail if another cluster or backup store may have writes that this backup is missing. By "
-        "default, only a request for the latest state of a superseded cluster fails.",
+        "--strict/--no-strict",
+        default=True,
+        help="Fail if another cluster or backup store may have writes that this backup is missing. This is "
+        "the default. --no-strict accepts any loss.",
     )
     @click.option(
         "--accept-loss",
         type=Number(min=0),
         metavar="REVISION",
-        help="Discard the reported writes, unless a cluster has a higher revision. Implies --strict.",
+        help="Discard the reported writes, unless a cluster has a higher revision.",
     )
     @wraps(command)
     def run(*args: Any, strict: bool, accept_loss: int | None, **options: Any) -> None:
-        # In a node's environment, these name the cluster's stores, even if --from names a download.
-        stores = tuple(unless_none(os.environ.get(name)) for name in ("RAFTKV_SNAPSHOTS", "RAFTKV_MIRROR"))
-        loss = LossPolicy(strict or accept_loss is not None, accept_loss, stores, warn)
-        command(*args, loss=loss, **options)
+        accepted = ANY_REVISION if accept_loss is None and not strict else accept_loss
+        command(*args, loss=loss_policy(accepted), **options)
 
     return run
+
+
+def loss_policy(accepted_revision: int | None) -> LossPolicy:
+    # In a node's environment, these name the cluster's stores, even if --from names a download.
+    stores = tuple(unless_none(os.environ.get(name)) for name in ("RAFTKV_SNAPSHOTS", "RAFTKV_MIRROR"))
+    return LossPolicy(accepted_revision, stores, warn)
 
 
 def config_option(

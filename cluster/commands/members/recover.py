@@ -124,7 +124,7 @@ class _Options:
 @click.command(
     epilog="""\b
 Example, after two of three machines are lost. On the third, with its node stopped:
-  raftkv cluster recover --unsafe --strict --in-place --config /etc/raftkv/raftkv.toml
+  raftkv cluster recover --unsafe --in-place --config /etc/raftkv/raftkv.toml
   raftkv serve --config /etc/raftkv/raftkv.toml
 Then add two new machines, and start their nodes with --join:
   raftkv member add n2 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote
@@ -165,18 +165,17 @@ To test recovery on a stopped learner's machine, using different ports:
     "Unlike --assume-lost, this disables no other check. Can be repeated.",
 )
 @click.option(
-    "--strict",
-    is_flag=True,
-    help="Fail instead of printing a warning if a running member or the backup has later writes than the "
-    "disk, if a backup store cannot be read, if starting this node would restore the quorum, or if the disk "
-    "records an earlier recovery.",
+    "--strict/--no-strict",
+    default=True,
+    help="Fail if a running member or the backup has later writes than the disk, if a backup store cannot be "
+    "read, if starting this node would restore the quorum, or if the disk records an earlier recovery. This "
+    "is the default. --no-strict accepts all of these.",
 )
 @click.option(
     "--accept-loss",
     type=Number(min=0),
     metavar="REVISION",
-    help="Discard all later writes that --strict reported, unless a source reports a higher revision than "
-    "this. Implies --strict.",
+    help="Discard the reported later writes, unless a source has a higher revision.",
 )
 @click.option(
     "--wait",
@@ -245,7 +244,7 @@ def recover(members: tuple[Member, ...], **others: Any) -> None:
 
     Before recovering, the command contacts the old members at their client URLs. If they still have a leader,
     the new cluster is created as a copy. This check does not require a token, but it does require --cert-file
-    if the members use mutual TLS. The command also reports any running member or backup with later writes.
+    if the members use mutual TLS. The command stops if a running member or a backup has later writes.
     """
     options = _Options(members=members or _own_member(), **others)
     with exit_on_raftkv_error(), locked(options.data_dir) if options.in_place else nullcontext():

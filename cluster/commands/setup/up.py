@@ -80,6 +80,7 @@ class _UpOptions:
     restore_from: str | None
     cluster: str
     copy: bool
+    accept_loss: int | None
     backup_key_file: Path | None
     after_stop: str | None
     check_only: bool
@@ -197,6 +198,12 @@ Examples:
     "nodes or clients.",
 )
 @click.option(
+    "--accept-loss",
+    type=Number(min=0),
+    metavar="REVISION",
+    help="With --restore-from, discard the reported writes, unless a cluster has a higher revision.",
+)
+@click.option(
     "--backup-key-file",
     envvar="RAFTKV_BACKUP_KEY_FILE",
     show_envvar=True,
@@ -252,6 +259,8 @@ def _checked(options: _UpOptions) -> _UpOptions:
         )
     if options.copy and options.restore_from is None:
         raise click.UsageError("--copy needs --restore-from. A restored copy remains a copy without the flag")
+    if options.accept_loss is not None and options.restore_from is None:
+        raise click.UsageError("--accept-loss needs --restore-from")
     if options.no_snapshots and url is not None:
         raise click.UsageError("--snapshots and --no-snapshots are mutually exclusive")
     url = url and new_store_url(url)
@@ -336,6 +345,7 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
         key_file=backups.key_file,
         store=store,
         is_copy=options.copy,
+        accept_loss=options.accept_loss,
         encrypts=options.encrypts_data,
     )
     if backups.url is None and not options.overrides_store and has_offloaded_values(data_dir):
@@ -485,11 +495,13 @@ def _restore(
     key_file: Path | None,
     store: str,
     is_copy: bool,
+    accept_loss: int | None,
     encrypts: bool | None,
 ) -> None:
     """Fills the nodes' directories from the backup at `url`. Offloaded values are copied from there to
     `store`."""
     # Imported here, because most runs restore nothing.
+    from cluster.commands.backups.restore import loss_policy
     from cluster.commands.backups.store_options import exit_on_raftkv_error
     from cluster.commands.progress import ProgressBar
     from raftkv.backup.reading.recovery import Target
@@ -507,5 +519,6 @@ def _restore(
             may_decrypt=encrypts is False,
             is_copy=is_copy,
             is_local=True,
+            loss=loss_policy(accept_loss),
         )
         restore_from(url, Target(cluster=old_cluster), new, bar.report, bar.show)

@@ -19,7 +19,7 @@ STEP_S = 900
 # Each bug has the first seed to try, and the replacements in the chart and in the source that remove its fix.
 BUGS = {
     "requested": (0, {'[ -e \\"$decided\\" ]': "false"}, {}),
-    "needed": (1, {"RAFTKV_RECOVERING": "UNUSED", "--strict --wait=30s": ""}, {}),
+    "needed": (1, {"RAFTKV_RECOVERING": "UNUSED", "--wait=30s": "--no-strict"}, {}),
     "one cluster": (2, {}, {"raftkv/node/succession.py": ("_is_superseded(own, serving)", "False")}),
     "no loss": (4, {}, {"raftkv/restore/later_writes.py": ("log_end_of(backup) <= own.last", "True")}),
 }

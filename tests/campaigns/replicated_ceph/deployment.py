@@ -133,7 +133,7 @@ class Deployment:
         ) as restored:
             member = f"n1={restored.raft_address('n1')},{restored.api_url('n1')}"
             target = ("--data-dir", restored.node_dir("n1"), "--only", "n1", "--member", member, *store)
-            restore = (sys.executable, "-m", "raftkv", "backup", "restore", "--strict", "--from", source)
+            restore = (sys.executable, "-m", "raftkv", "backup", "restore", "--from", source)
             subprocess.run([*restore, *target], check=True, timeout=HANG_S)
             restored.start_all()
             restored.wait_ready(timeout_s=HANG_S)

@@ -145,7 +145,7 @@ class RecoveryWorld(World):
     def _recover(self, node: Node, members: tuple[Node, ...]) -> None:
         """Replaces the node's directory by the result of `raftkv cluster recover`."""
         new = node.directory.with_suffix(".new")
-        words = ["--unsafe", f"--from={node.directory}", f"--data-dir={new}"]
+        words = ["--unsafe", "--no-strict", f"--from={node.directory}", f"--data-dir={new}"]
         words += [f"--member={each.name}={each.member.peer},{each.member.client_url}" for each in members]
         with node.tool():
             result = testing.CliRunner().invoke(recover, words, catch_exceptions=False)

@@ -222,7 +222,7 @@ class StoreWorld(World):
         old, new, member = survivor.directory, survivor.directory.with_suffix(".new"), survivor.member
         with survivor.tool():
             line = (
-                f"--unsafe --from {old} --data-dir {new} --snapshots {self.flags.store.address} "
+                f"--unsafe --no-strict --from {old} --data-dir {new} --snapshots {self.flags.store.address} "
                 f"--member {member.name}={member.peer},{member.client_url}"
             )
             result = self.command(recover, line)

@@ -10,10 +10,6 @@ import pytest
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.lineage import mark_copy
 from raftkv.backup.layout.markers import mark_superseded
-from raftkv.kv.operations import Delete, Put
-from raftkv.kv.operations.history import Adopt, KeepHistory
-from raftkv.kv.operations.users import AddRole
-from tests.unit.backup_samples import TIME_MS
 from tests.unit.cluster.commands.running import run
 from tests.unit.restore.branches import Backups
 
@@ -34,8 +30,8 @@ def test_a_superseded_cluster_is_restored_only_once_the_whole_loss_is_accepted(b
     assert f"--accept-loss {revision}\n" in message
     backups.restore(A, f"--accept-loss={revision - 1}", rejected=True)
     backups.restore(A, f"--accept-loss={revision}")
-    backups.restore(A, "--copy", "--strict")
-    backups.restore(C, "--strict")
+    backups.restore(A, "--copy")
+    backups.restore(C)
 
 
 def test_a_drill_does_not_call_a_superseded_backup_good(backups):
@@ -45,20 +41,22 @@ def test_a_drill_does_not_call_a_superseded_backup_good(backups):
     assert (result.exit_code, "successor" in result.stderr) == (2, True)
 
 
-def test_an_explicit_restore_point_stops_only_a_strict_restore(backups):
+def test_a_restore_point_does_not_discard_another_clusters_writes(backups):
     point = f"--id={backups.add(A).id}"
-    backups.add(B, A)
     backups.restore(A, point)
-    backups.restore(A, point, "--strict", rejected=True)
+    revision = backups.add(B, A).revision
+    backups.restore(A, point, rejected=True)
+    backups.restore(A, point, f"--accept-loss={revision}")
 
 
 @pytest.mark.parametrize("cluster", [A, B])
-def test_an_abandoned_successor_stops_only_a_strict_restore(backups, cluster):
+def test_either_of_two_branches_needs_consent(backups, cluster):
     backups.add(A)
     backups.add(B, A)
     backups.add(A)
-    assert "WARNING" in backups.restore(cluster)
-    backups.restore(cluster, "--strict", rejected=True)
+    backups.restore(cluster, rejected=True)
+    backups.restore(cluster, "--no-strict", "--accept-loss=0", rejected=True)
+    assert "accepted: the loss" in backups.restore(cluster, "--no-strict")
 
 
 def test_a_second_restore_of_the_same_cluster_supersedes_the_first(backups):
@@ -66,7 +64,7 @@ def test_a_second_restore_of_the_same_cluster_supersedes_the_first(backups):
     backups.add(B, A)
     backups.add(C, A)
     backups.restore(B, rejected=True)
-    backups.restore(C, "--strict")
+    backups.restore(C)
 
 
 def test_copies_and_other_deployments_stop_nothing(backups):
@@ -75,7 +73,7 @@ def test_copies_and_other_deployments_stop_nothing(backups):
     mark_copy(backups.store, B, A)
     backups.add(C, port=31, is_empty=True)
     for cluster in (A, B, C):
-        backups.restore(cluster, "--strict")
+        backups.restore(cluster)
 
 
 def test_a_cluster_that_started_empty_in_place_of_another_is_not_the_source(backups):
@@ -83,30 +81,30 @@ def test_a_cluster_that_started_empty_in_place_of_another_is_not_the_source(back
     backups.add(B, is_empty=True)
     assert re.search(rf"{A} \(until \S+\), {B} \(empty\)", backups.restore("", rejected=True))
     assert f"--cluster {A}" in backups.restore(B, rejected=True)
-    backups.restore(A, "--strict")
+    backups.restore(A)
 
     backups.add(B)  # Clients have written to it, so either choice loses writes.
     for cluster in (A, B):
-        backups.restore(cluster, "--strict", rejected=True)
+        backups.restore(cluster, rejected=True)
     backups.add(C, A)
-    backups.restore(C, "--strict")
+    backups.restore(C)
 
 
-def test_a_strict_restore_notices_writes_in_other_stores(backups, tmp_path):
+def test_a_restore_notices_writes_in_other_stores(backups, tmp_path):
     backups.add(A)
     source, new_store = backups.store, f"--snapshots={tmp_path}/new"
-    backups.restore(A, "--strict", new_store)
+    backups.restore(A, new_store)
     backups.add(B, A, store="new")
-    backups.restore(A, "--strict", new_store, rejected=True)
+    backups.restore(A, new_store, rejected=True)
     mark_superseded(source, A, "rados://pool/next")
-    assert "rados://pool/next" in backups.restore(A, "--strict", rejected=True)
+    assert "rados://pool/next" in backups.restore(A, rejected=True)
 
 
 def test_the_last_machine_is_restored_after_the_others_have_begun_to_back_up(backups):
     backups.add(A)
-    backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n1")
+    backups.restore(A, f"--new-cluster-id={B}", "--only=n1")
     backups.add(B, A)
-    assert "successor" not in backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n2")
+    assert "successor" not in backups.restore(A, f"--new-cluster-id={B}", "--only=n2")
     backups.restore(A, f"--new-cluster-id={C}", "--only=n2", rejected=True)
 
 
@@ -119,33 +117,6 @@ def test_the_status_says_how_the_clusters_are_related(backups):
         (each["predecessors"], each["successors"], each["has_writes"]) for each in map(json.loads, lines)
     ]
     assert found == [([], [B], True), ([A], [], True), ([], [], False)]
-
-
-WRITTEN = (KeepHistory(1000, 1 << 20, 60_000, TIME_MS), Adopt(A, 0), Put(b"a", b"1"))
-
-
-@pytest.mark.parametrize("is_in_log", [False, True])
-@pytest.mark.parametrize(("unarchived", "later"), [((), ()), ((Put(b"b", b"2"),), ()), ((), (Delete(b"a"),))])
-def test_a_successor_stops_a_restore_only_if_it_has_other_writes(backups, is_in_log, unarchived, later):
-    backups.add(A, log=WRITTEN)
-    backups.add(B, A, log=(*WRITTEN, *unarchived, Adopt(B, 7), *later), tail=is_in_log * (1 + len(later)))
-    assert "successor" in backups.restore(A, rejected=bool(unarchived or later))
-
-
-def test_unused_restores_stop_only_a_strict_restore_unless_their_end_is_unknown(backups):
-    backups.add(A, log=WRITTEN)
-    backups.add(B, A, log=(*WRITTEN, Adopt(B, 7)))
-    backups.add(C, A, log=(*WRITTEN, Adopt(C, 8)))
-    backups.restore(B)
-    backups.restore(A, "--strict", rejected=True)
-    mark_superseded(backups.store, C, "rados://pool/next")
-    backups.restore(A, rejected=True)
-
-
-def test_a_change_without_a_revision_counts_as_a_write(backups):
-    backups.add(A, log=WRITTEN)
-    backups.add(B, A, log=(*WRITTEN, Adopt(B, 7), AddRole(anonymous=True, role="reader")), tail=1)
-    backups.restore(A, rejected=True)
 
 
 def test_each_further_cluster_costs_the_same_number_of_reads(backups):

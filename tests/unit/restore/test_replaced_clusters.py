@@ -38,14 +38,14 @@ def backup(backups, *arguments):
 
 
 def is_stale(backups, cluster):
-    """The strict check and the download must agree."""
-    verified = backup(backups, "verify", "--strict", f"--cluster={cluster}")
+    """The check and the download must agree."""
+    verified = backup(backups, "verify", f"--cluster={cluster}")
     saved = backups.directory / f"saved-{next(backups.numbers)}"
     downloaded = backup(backups, "download", "latest", saved, "--output=json", f"--cluster={cluster}")
     stale = bool(json.loads(downloaded.stdout)["stale"])
-    assert (verified.exit_code, downloaded.exit_code) == (int(stale), 0), verified.output
-    copy = run("backup", "verify", "--strict", f"--from={saved}")
-    assert (copy.exit_code, "may be stale" in copy.stderr) == (0, stale)
+    assert (verified.exit_code, downloaded.exit_code) == (int(stale), int(stale)), verified.output
+    copy = run("backup", "verify", f"--from={saved}")
+    assert copy.exit_code == int(stale)
     return stale
 
 
@@ -68,20 +68,18 @@ def test_scheduled_checks_fail_on_a_replaced_cluster_even_before_the_first_write
     backups.add(A)
     second, third = restore_automatically(backups), restore_automatically(backups)
     assert [is_stale(backups, each) for each in (A, second, third, "")] == [True, True, False, False]
-    assert f"Use --cluster {third}" in backup(backups, "verify", "--strict", f"--cluster={A}").stderr
-    with patch("raftkv.restore.source_check.has_taken_over", return_value=False):
-        assert backup(backups, "drill", f"--cluster={A}").exit_code == 2
-        backups.restore(A)
+    assert f"Use --cluster {third}" in backup(backups, "verify", f"--cluster={A}").stderr
+    assert backup(backups, "drill", f"--cluster={A}").exit_code == 2
 
 
 def test_a_replaced_cluster_can_still_be_read_on_purpose(backups, tmp_path):
     snapshot = backups.add(A).id
     restore_automatically(backups)
-    for command in (("verify",), ("verify", "--strict", snapshot), ("export",)):
+    for command in (("verify", "--no-strict"), ("verify", snapshot), ("export",)):
         assert backup(backups, *command, f"--cluster={A}").exit_code == 0
     saved = backup(backups, "download", snapshot, tmp_path / "saved", "--output=json")
     assert json.loads(saved.stdout)["stale"] is None
-    backups.restore(A, f"--id={snapshot}")
+    backups.restore(A, f"--id={snapshot}", "--no-strict")
     backups.restore(A, "--copy")
 
 
@@ -143,7 +141,7 @@ def test_neither_a_manual_restore_nor_a_copy_makes_a_cluster_stale_or_raises_the
 def test_a_directory_of_downloads_follows_any_number_of_automatic_restores(backups, tmp_path):
     def download():
         assert backup(backups, "download", "latest", tmp_path / "nightly").exit_code == 0
-        return run("backup", "verify", "--strict", f"--from={tmp_path}/nightly")
+        return run("backup", "verify", f"--from={tmp_path}/nightly")
 
     backups.add(A)
     download()

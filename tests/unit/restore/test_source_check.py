@@ -1,4 +1,4 @@
-"""A strict restore from a download or a mirror compares it with the cluster's backup store."""
+"""A restore from a download or a mirror compares it with the cluster's backup store."""
 
 import itertools
 import shutil
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cluster.local import NodeFailed
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
 from raftkv.raft.membership import encode_membership
 from raftkv.restore import restore, source_check
@@ -51,32 +52,53 @@ def site(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("source", ["download", "copy"])
 def test_later_writes_in_the_clusters_store_need_consent(site, source):
-    assert site.restore(source, "--strict") == ""
+    assert site.restore(source) == ""
     site.write(5)
-    site.restore(source, "--strict")
+    site.restore(source)
     revision = site.write(9)
-    assert f"--from {site.source.store.url} " in site.restore(source, "--strict", code=2)
+    assert f"--from {site.source.store.url} " in site.restore(source, code=2)
+    site.restore(source, "--strict", code=2)
     site.restore(source, f"--accept-loss={revision - 1}", code=2)
     site.restore(source, f"--accept-loss={revision}")
 
 
 def test_a_restore_that_gets_what_it_asks_for_is_not_stopped(site):
     site.write(9)
-    for flags in ((), ("--strict", "--copy"), ("--strict", "--to-index=4")):
+    for flags in (("--copy",), ("--to-index=4",), ("--no-strict",)):
         assert site.restore("download", *flags) == ""
-    assert site.restore("store", "--strict", "--snapshots=copy") == ""
+    assert site.restore("store", "--snapshots=copy") == ""
 
 
 def test_a_missing_store_is_reported_and_can_be_named(site, monkeypatch):
     site.write(9)
     shutil.move("store", "elsewhere")
-    warning = site.restore("download", "--strict")
+    warning = site.restore("download")
     assert "could not be compared" in warning
     assert "raftkv backup status" in warning
-    assert site.restore("elsewhere", "--strict") == ""
-    site.restore("download", "--strict", "--snapshots=elsewhere", code=2)
+    assert site.restore("elsewhere") == ""
+    site.restore("download", "--snapshots=elsewhere", code=2)
     monkeypatch.setenv("RAFTKV_SNAPSHOTS", "elsewhere")
-    site.restore("download", "--strict", code=2)
+    site.restore("download", code=2)
+
+
+def test_an_unreachable_store_for_the_new_cluster_needs_consent(site, monkeypatch):
+    lost = Mock(url="rados://raftkv/lost", spec=["url", "close", "names", "load"])
+    lost.names.side_effect = lost.load.side_effect = StoreUnavailable("no response", reason="timed_out")
+    monkeypatch.setattr(
+        restore, "open_bucket", lambda at, *_: lost if at == lost.url else DirectoryBucket.at(at)
+    )
+    message = site.restore("download", f"--snapshots={lost.url}", code=2)
+    accepted = message.partition("--accept-loss ")[2].split()[0]
+    site.restore("download", f"--snapshots={lost.url}", f"--accept-loss={accepted}")
+
+
+def test_up_discards_later_writes_only_with_consent(site, monkeypatch):
+    monkeypatch.setattr("cluster.commands.setup.up.check_ports_are_free", Mock())
+    monkeypatch.setattr("cluster.commands.setup.up._run_cluster", Mock(return_value=0))
+    revision, up = site.write(9), ("up", "--nodes=1", "--data-dir=local", "--restore-from=download")
+    refused = run(*up)
+    assert (refused.exit_code, f"--accept-loss {revision}" in refused.stderr) == (2, True)
+    assert run(*up, f"--accept-loss={revision}").exit_code == 0
 
 
 def test_a_growing_store_is_not_ahead_of_itself(site, tmp_path, monkeypatch):
@@ -88,13 +110,13 @@ def test_a_growing_store_is_not_ahead_of_itself(site, tmp_path, monkeypatch):
 
     monkeypatch.setattr(source_check, "Timeline", after_a_write)
     (tmp_path / "link").symlink_to("store")
-    assert site.restore("link", "--strict") == ""
+    assert site.restore("link") == ""
 
 
 def test_damage_in_the_clusters_store_does_not_prevent_a_restore_from_elsewhere(site, tmp_path):
     site.source.publish(9)
     next(tmp_path.glob("store/objects/*.manifest")).unlink()
-    assert "could not be compared" in site.restore("download", "--strict", "--snapshots=store")
+    assert "could not be compared" in site.restore("download", "--snapshots=store")
 
 
 @pytest.mark.parametrize(
@@ -115,17 +137,17 @@ def test_a_recorded_pool_is_tried_but_not_a_bucket_of_an_unknown_provider(
     monkeypatch.setattr(
         restore, "open_bucket", lambda at, *_: site.source.bucket if at == url else DirectoryBucket.at(at)
     )
-    assert url in site.restore("download", "--strict", code=code)
-    site.restore("download", "--strict", f"--snapshots={url}", code=2)
+    assert url in site.restore("download", code=code)
+    site.restore("download", f"--snapshots={url}", code=2)
 
 
-def test_a_strict_drill_only_warns_that_a_download_is_behind(site, monkeypatch):
+def test_a_drill_only_warns_that_a_download_is_behind(site, monkeypatch):
     def start_nodes(*_, **__):
         raise NodeFailed("the restore has finished")
 
     monkeypatch.setattr("cluster.backups.drill.LocalCluster", start_nodes)
     revision = site.write(9)
-    stderr = run("backup", "drill", "--strict", "--nodes=1", "--from=download").stderr
+    stderr = run("backup", "drill", "--nodes=1", "--from=download").stderr
     assert f"has revision {revision}" in stderr
     assert "the restore has finished" in stderr
 
@@ -133,8 +155,8 @@ def test_a_strict_drill_only_warns_that_a_download_is_behind(site, monkeypatch):
 def test_a_branch_in_another_store_stops_a_restore_but_not_a_drill(site, monkeypatch, tmp_path):
     monkeypatch.setattr("cluster.backups.drill.LocalCluster", Mock(side_effect=NodeFailed("it was restored")))
     Backups(tmp_path).add("9" * 32, MEMBERSHIP.cluster)
-    site.restore("download", "--strict", code=2)
+    site.restore("download", code=2)
     for source, is_restored in (("download", True), ("store", False)):
         where = (f"--from={source}", f"--cluster={MEMBERSHIP.cluster}")
-        stderr = run("backup", "drill", "--strict", "--nodes=1", *where).stderr
+        stderr = run("backup", "drill", "--nodes=1", *where).stderr
         assert ("is a successor" in stderr, "it was restored" in stderr) == (True, is_restored)

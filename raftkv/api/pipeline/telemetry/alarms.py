@@ -254,8 +254,9 @@ def _competitor_advice(others: Sequence[RelatedBackup]) -> str:
         "writes are missing here. Either the nodes have run on two sets of disks, or another deployment uses "
         f"their backup store. Compare the clusters with `raftkv backup status {options}`. To keep the other "
         "cluster's data, stop these nodes, move their data directories aside, run `raftkv backup restore "
-        f"{options} --cluster {choice} --data-dir DIR` with their --member and --snapshots options, and give "
-        "each node its subdirectory of DIR (Kubernetes: `raftkv kubernetes recover`). To keep this cluster's "
-        "data, move the other cluster to a store of its own, or stop it and erase its data directories, even "
-        f"under a mount point. An hour later, run {' and '.join(removals)}"
+        f"{options} --cluster {choice} --data-dir DIR` with their --member and --snapshots options and the "
+        "--accept-loss that it prints, and give each node its subdirectory of DIR (Kubernetes: `raftkv "
+        "kubernetes recover`). To keep this cluster's data, move the other cluster to a store of its own, or "
+        "stop it and erase its data directories, even under a mount point. An hour later, run "
+        f"{' and '.join(removals)}"
     )

@@ -89,6 +89,7 @@ def _recover(directory: Path, flags: dict[str, str]) -> None:
     peer = urlsplit(flags["--initial-advertise-peer-urls"]).netloc
     member = f"{flags['--name']}={peer},{flags['--advertise-client-urls']}"
     options = ["--unsafe", f"--from={old}", f"--data-dir={directory / 'raftkv'}", f"--member={member}"]
+    options.append("--no-strict")  # etcd's --force-new-cluster checks nothing.
     subprocess.run([sys.executable, "-m", "raftkv", "cluster", "recover", *options], check=True)
 
 

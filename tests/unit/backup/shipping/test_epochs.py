@@ -274,11 +274,11 @@ def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
     node.restart()
     assert ("another history" in save_copy(copies, node, 1, day=2)) == is_rolled_back
     suspended = tmp_path / "source-1"
-    assert run("backup", "download", "latest", str(copies), f"--from={suspended}").exit_code == 0
+    assert run("backup", "download", "latest", str(copies), f"--from={suspended}").exit_code == is_rolled_back
     assert run("snapshot", "prune", "--yes", "--keep=1", f"--from={copies}").exit_code == 0
     kept = BackupStore(DirectoryBucket(copies)).catalogue(CLUSTER).snapshots
     assert (kept[0].snapshot, len(kept)) == (node.snapshot.id, 1 + is_rolled_back)
-    assert run("backup", "verify", "--strict", f"--from={copies}").exit_code == is_rolled_back
+    assert run("backup", "verify", f"--from={copies}").exit_code == is_rolled_back
 
 
 def drop_epochs(store: BackupStore) -> None:

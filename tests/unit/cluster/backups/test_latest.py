@@ -19,12 +19,11 @@ from raftkv.api.rest.schemas.snapshots import describe_snapshot
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout import stored_log
+from raftkv.backup.layout.markers import mark_superseded
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Target, recover
 from raftkv.kv.command import encode, encode_entry
-from raftkv.kv.operations import Put
 from raftkv.kv.operations.history import Adopt, KeepHistory
-from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
 from raftkv.raft.membership import encode_membership
@@ -98,9 +97,12 @@ def lose(directory: Path, pattern: str) -> None:
 
 
 def document_of(*words: object) -> dict:
+    """The command must fail exactly if it reports an incomplete result."""
     result = run(*map(str, words), "-o", "json")
-    assert result.exit_code == 0, result.output
-    return json.loads(result.stdout)
+    document = json.loads(result.stdout)
+    is_incomplete = "status" not in words and bool(document.get("stale") or document.get("partial"))
+    assert result.exit_code == is_incomplete, result.output
+    return document
 
 
 def test_a_log_without_a_snapshot_is_a_backup(source: Source) -> None:
@@ -115,11 +117,9 @@ def test_damage_that_a_restore_bypasses_is_reported(source: Source, tmp_path: Pa
 
     assert (verified["id"], verified["log_entries"], len(verified["bypassed_damage"])) == (older.id, 4, 1)
     assert source.snapshots.catalogue().snapshot(newer.id).damage
-    for name in (newer.id, "latest"):
-        result = run("backup", "verify", name, "--from", source.store.url)
-        assert (result.exit_code, result.stdout) == (1, "")
-    source.publish(12)
-    assert run("backup", "verify", "latest", "--from", source.store.url).exit_code == 0
+    result = run("backup", "verify", newer.id, "--from", source.store.url)
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert document_of("backup", "verify", "latest", "--from", source.store.url) == verified
 
 
 @pytest.mark.parametrize("memory_bytes", [0, None])
@@ -131,9 +131,9 @@ def test_the_log_after_the_snapshot_is_read_with_any_amount_of_memory(
     name = source.publish(8).id
     lose(tmp_path, lost)
 
-    result = run("backup", "verify", "--from", source.store.url)
+    result = run("backup", "verify", "--no-strict", "--from", source.store.url)
 
-    assert (result.exit_code, "too little free memory" in result.stderr) == (code, memory_bytes == 0)
+    assert (result.exit_code, "too little free memory" in result.stderr) == (code, memory_bytes == 0 == code)
     assert source.snapshots.catalogue().has_lost(9, 9) == (lost == "*09.range")
     assert run("backup", "verify", name, "--from", source.store.url).exit_code == 0
 
@@ -151,7 +151,8 @@ def test_the_log_counts_through_a_node_too(source: Source, tmp_path: Path, is_mo
     with node(member(lambda _: reply, archive={"store": url}, revision=3, ready=True, peers=[])) as fake:
         result = run_against(fake, "backup", "verify")
 
-    assert (result.exit_code, "not rebuilt" in result.stderr) == (is_damaged, not is_mounted)
+    assert result.exit_code == (is_damaged or not is_mounted)
+    assert ("can't read the backup store" in result.stderr) == (not is_mounted and not is_damaged)
     assert ("sound" in result.stdout) == (is_mounted and not is_damaged)  # An old node reads no log.
 
 
@@ -280,23 +281,6 @@ async def test_a_node_reads_the_values_that_only_the_log_refers_to(tmp_path: Pat
     snapshots = Snapshots(Mock(), stores, Executors(), running=lambda: leader, cluster=lambda: CLUSTER)
 
     assert bool(await snapshots.log_damage(await snapshots.manifest(name))) == (lost == "needed")
-
-
-@pytest.mark.parametrize("reserved", ["never", "before", "after"])
-def test_a_backup_with_unread_values_is_not_called_sound(tmp_path: Path, monkeypatch, reserved: str) -> None:
-    monkeypatch.setattr(latest, "memory_available", lambda: 0)
-    leader = Leader(tmp_path)
-    leader.upload(b"a")
-    number = leader.apply(ReserveObject(5, 60_000)).object if reserved == "before" else 0
-    leader.take_snapshot()
-    leader.apply(Put(b"small", b"1"))
-    if reserved != "never":
-        leader.upload(b"b", number=number)
-    leader.back_up()
-    command = ("backup", "verify", "--from", BackupStore(copy_of_store(leader, tmp_path)).url)
-
-    assert (": sound: " if reserved == "never" else ": partly verified: ") in run(*command).stdout
-    assert document_of(*command)["partial"] == (reserved != "never")
 
 
 @pytest.mark.parametrize(
@@ -428,44 +412,59 @@ def test_a_download_through_a_node_says_if_it_omits_writes(
     assert (named, newest is not None) == (None, omits and later_writes > 0)
 
 
-@pytest.mark.parametrize("strict", [(), ("--strict",)])
 @pytest.mark.parametrize(
-    ("command", "verdict"),
+    ("words", "code", "verdict"),
     [
-        ("backup verify", "not a backup"),
-        ("backup verify latest", "not a backup"),
-        ("backup verify ID", "sound"),
+        ("", 1, "not a backup"),
+        ("latest --strict", 1, "not a backup"),
+        ("--no-strict", 0, "not a backup"),
+        ("ID", 0, "sound"),
     ],
 )
-def test_a_snapshot_on_a_nodes_disk_is_no_backup(source: Source, command: str, verdict: str, strict) -> None:
+def test_a_snapshot_on_a_nodes_disk_is_no_backup(source: Source, words: str, code: int, verdict: str) -> None:
     entry = describe_snapshot(source.publish(8))
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
 
     with node(member(lambda _: reply, archive=None)) as fake:
-        result = run_against(fake, *command.replace("ID", entry["id"]).split(), *strict)
+        result = run_against(fake, "backup", "verify", *words.replace("ID", entry["id"]).split())
 
-    assert (result.exit_code, result.stdout.split(": ")[1]) == (len(strict), verdict)
-    assert "no backup store" in result.stderr
-
-
-@pytest.mark.parametrize(("memory_bytes", "code"), [(0, 1), (None, 0)])
-def test_a_strict_verify_fails_if_it_is_partial(source: Source, monkeypatch, memory_bytes, code: int) -> None:
-    monkeypatch.setattr(latest, "memory_available", lambda: memory_bytes)
-    command = ("backup", "verify", "--from", source.store.url)
-    assert run(*command).exit_code == 0
-    assert run(*command, "--strict").exit_code == run(*command, "--strict", "-o", "json").exit_code == code
+    assert (result.exit_code, result.stdout.split(": ")[1]) == (code, verdict)
+    assert ("no backup store" in result.stderr) == (words != "ID")
 
 
 @pytest.mark.parametrize(("index", "code", "verdict"), [(8, 1, "partly verified"), (12, 0, "sound")])
-def test_a_strict_verify_must_replay_the_log_after_the_snapshot(
-    source: Source, monkeypatch, index, code, verdict
-) -> None:
+def test_verify_must_replay_the_log_after_the_snapshot(source, monkeypatch, index, code, verdict) -> None:
     limit_memory(monkeypatch, available_mib=0, mib_per_step=0)
     source.publish(index)
     command = ("backup", "verify", "--from", source.store.url)
-    result = run(*command, "--strict")
+    result = run(*command)
     assert (result.exit_code, result.stdout.split(": ")[1]) == (code, verdict)
-    assert not document_of(*command)["partial"]
+    assert document_of(*command)["partial"] == bool(code)
+    assert run(*command, "--no-strict").exit_code == 0
+
+
+def test_a_store_that_the_cluster_has_left_does_not_have_the_latest_state(source: Source) -> None:
+    name = source.publish(12).id
+    mark_superseded(source.store, CLUSTER, "rados://pool/next")
+    codes = [run("backup", "verify", each, "--from", source.store.url).exit_code for each in ("latest", name)]
+    assert codes == [1, 0]
+
+
+def test_a_snapshot_that_is_uploaded_during_a_download_does_not_make_it_stale(source, tmp_path) -> None:
+    listed, newest = source.publish(8), source.publish(12)
+    listing = Reply(200, json.dumps({"snapshots": [describe_snapshot(listed)]}).encode())
+    files = serving(tmp_path / "local", newest)
+    respond = member(
+        lambda request: listing if request.target == "/v1/snapshots" else files(request),
+        archive={"store": source.store.url},
+        log_archive={"state": "current"},
+        ready=True,
+    )
+
+    with node(respond) as fake:
+        downloaded = document_of("backup", "download", "latest", tmp_path / "copy", "--endpoints", fake.url)
+
+    assert (downloaded["id"], downloaded["stale"]) == (newest.id, None)
 
 
 def test_a_snapshot_is_verified_while_the_first_endpoint_is_down(source: Source) -> None:
@@ -473,9 +472,7 @@ def test_a_snapshot_is_verified_while_the_first_endpoint_is_down(source: Source)
     reply = Reply(200, json.dumps({"state": "done", "result": entry}).encode())
 
     with node(member(lambda _: reply, archive={"store": source.store.url})) as fake:
-        result = run(
-            "backup", "verify", entry["id"], "--strict", f"--endpoints=http://127.0.0.1:1,{fake.url}"
-        )
+        result = run("backup", "verify", entry["id"], f"--endpoints=http://127.0.0.1:1,{fake.url}")
 
     assert (result.exit_code, result.stderr) == (0, "")
 
@@ -490,7 +487,7 @@ def test_an_unusable_download_directory_is_an_unavailable_store(source: Source, 
     ("log_state", "later_writes", "code"),
     [("failing", 1, 1), ("failing", 0, 0), ("current", 1, 0), (None, 1, 0)],
 )
-def test_a_strict_verify_fails_if_writes_could_not_be_archived(source, log_state, later_writes, code) -> None:
+def test_verify_fails_if_writes_could_not_be_archived(source, log_state, later_writes, code) -> None:
     entry = describe_snapshot(source.publish(12))
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
     respond = member(
@@ -501,18 +498,18 @@ def test_a_strict_verify_fails_if_writes_could_not_be_archived(source, log_state
     )
 
     with node(respond) as fake:
-        strict, default, named = (
+        default, lenient, named = (
             run("backup", "verify", *words, "--endpoints", fake.url)
-            for words in (["--strict"], [], ["--strict", entry["id"]])
+            for words in ([], ["--no-strict"], [entry["id"]])
         )
 
-    assert (strict.exit_code, "archiving is behind" in strict.stderr) == (code, bool(code))
-    assert (default.exit_code, default.stderr, named.exit_code) == (0, "", 0)
+    assert (default.exit_code, "archiving is behind" in default.stderr) == (code, bool(code))
+    assert (lenient.exit_code, named.exit_code) == (0, 0)
 
 
 @pytest.mark.parametrize("has_diverged", [False, True])
 @pytest.mark.parametrize("asked", ["the leader", "a follower", "a follower behind a proxy"])
-def test_a_backup_of_another_history_fails_a_strict_verify(source, asked: str, has_diverged: bool) -> None:
+def test_a_backup_of_another_history_fails_verify(source, asked: str, has_diverged: bool) -> None:
     entry = describe_snapshot(source.publish(12))
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
     archive, common = {"store": source.store.url}, {"leader": "n1", "revision": entry["revision"]}
@@ -527,13 +524,13 @@ def test_a_backup_of_another_history_fails_a_strict_verify(source, asked: str, h
             member(lambda _: reply, name="n2", archive=archive, peers=peers, members=members, **common)
         ) as n2:
             peers[0]["client_url"] = n2.url if is_hidden else n1.url
-            strict, default = (
+            default, lenient = (
                 run("backup", "verify", *words, "--endpoints", n1.url if asked == "the leader" else n2.url)
-                for words in (["--strict"], [])
+                for words in ([], ["--no-strict"])
             )
 
-    assert (strict.exit_code, "history" in strict.stderr) == (int(has_diverged), has_diverged)
-    assert (default.exit_code, "history" in default.stderr) == (0, has_diverged)
+    assert (default.exit_code, "history" in default.stderr) == (int(has_diverged), has_diverged)
+    assert (lenient.exit_code, "history" in lenient.stderr) == (0, has_diverged)
 
 
 @pytest.mark.parametrize(("available_mib", "is_parallel"), [(300, True), (200, False)])
