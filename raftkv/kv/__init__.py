@@ -18,8 +18,7 @@ The parts of the state:
     idempotency.py   outcomes that make a retried write apply once; `long_lived.py` keeps some for days
     tokens.py        tokens, users and roles
     quotas.py        limits for a prefix or a token; `usage.py` measures what a prefix holds
-    queues.py        finds the ready jobs of work queues; `queue_allowance.py` lets full ones drain
-    queue_stats.py   counts the jobs of a queue by state
+    queues.py        finds ready jobs; `queue_stats.py` counts jobs; `queue_allowance.py` lets queues drain
     objects.py       the objects in the backup store that hold offloaded values
     image.py         a point-in-time view of all parts, which stays valid while writes continue
     state_hash.py    a hash of every change, which nodes compare to detect divergence

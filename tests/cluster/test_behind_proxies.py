@@ -284,6 +284,7 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     run("queue put mail 'a letter'")
     run("queue work mail --attempts 1 --count 1 -- false")
     assert "dead" in run("queue list mail")
+    assert run_json("queue stats mail")["dead"] == 1
     run("queue retry mail --all")
     run("queue delete mail 1 --yes")
 

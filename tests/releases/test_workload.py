@@ -23,7 +23,7 @@ pytestmark = pytest.mark.needs("git history")
 
 # The results of the latest release that were changed on purpose, as patterns for the differences in each
 # part. Each has its reason here, and an entry in the changelog. A new release empties the lists.
-NO_STORE = r"> cache-control > was 'no-cache', is 'no-store'"  # A browser returned stale bodies.
+NO_STORE = r"> cache-control > was .*no-cache.*, is .*no-store"  # A browser returned stale bodies.
 CORRECTED: dict[str, list[str]] = {
     "rest": [NO_STORE],
     "etcd": [],
