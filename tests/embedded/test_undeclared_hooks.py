@@ -131,6 +131,21 @@ async def test_a_restart_keeps_the_calls_of_a_function_that_is_registered_after_
         assert later.guests.rawData() == [LONG_NAME, "Bob"]
 
 
+async def test_a_process_that_stops_does_not_keep_comparing_for_the_calls_of_others(
+    store, monkeypatch
+) -> None:
+    monkeypatch.setattr(replicator, "COMPARED_BYTES_PER_S", 0.001)
+    async with Process(store, listens=True) as busy, Process(store, listens=True) as leaving:
+        await busy.door.enter("Ada")
+        await until(lambda: FIRST_SEGMENT not in store._values)
+        await leaving.door.enter("Bob")
+        leaving._leave.set()
+        for _ in range(3 * DISPUTE_TURNS):  # Each call takes at least one turn.
+            if not leaving.task.done():
+                await busy.door.enter("Cy")
+        assert leaving.task.done()
+
+
 @pytest.mark.parametrize(("declares", "choice"), [(True, None), (False, "declared")])
 async def test_without_a_suspect_no_checkpoint_comes_early(store, declares: bool, choice) -> None:
     async with Process(store, hooks=choice) as process:

@@ -33,6 +33,10 @@ class UndeclaredHooks:
         # Both are about the entries since the state was last compared.
         self.needs_comparison = False
         self.has_new_doubt = False  # If so, the comparison can't wait.
+        # Set once a process that is leaving has applied all its own calls. One more comparison covers those,
+        # and it leaves later ones to the processes that make them.
+        self.is_stopping = False
+        self._has_compared_last = False
 
     def note_entry(self, entry: Entry) -> None:
         """Call this for each entry, before it is applied."""
@@ -48,12 +52,13 @@ class UndeclaredHooks:
             self._doubt(label)
 
     def note_suspect(self, suspect: GuessedHook) -> None:
-        self.needs_comparison = True
+        self.needs_comparison |= not self._has_compared_last
         if self._doubt(f"{suspect.name} {suspect.location}"):
             self._suspect = self._advice_on(suspect)
 
     def note_comparison(self) -> None:
         self.needs_comparison = self.has_new_doubt = False
+        self._has_compared_last = self.is_stopping
 
     def check_may_write(self) -> None:
         """Raises ReplicaError if a declared entry would turn the hooks of older processes into nested

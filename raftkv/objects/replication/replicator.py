@@ -81,7 +81,7 @@ class Replicator:
         self._sizes = sizes
         self._timing = timing
         self._stopped = stopped
-        self._is_comparing = self._is_stopping = False
+        self._is_comparing = False
         self._loop = asyncio.get_running_loop()
         self._tasks = asyncio.TaskGroup()
         self._monitor = Monitor(stopped)
@@ -130,11 +130,12 @@ class Replicator:
 
     async def stop(self) -> None:
         """Gives outstanding calls and checkpoints the client's timeout, and then stops all parts."""
-        self._is_stopping = True
-        self._monitor.notify()
         try:
             with suppress(Exception):  # The calls that are left fail, and say why.
                 async with asyncio.timeout_at(self._requests.deadline()):
+                    await self._monitor.until(lambda: self._outbox.is_empty)
+                    self._consumers.undeclared.is_stopping = True
+                    self._monitor.notify()
                     await self._monitor.until(self._has_written_everything)
         finally:
             await self._abort()
@@ -225,7 +226,7 @@ class Replicator:
             await self._monitor.until(lambda: player.is_loaded and undeclared.needs_comparison)
             with suppress(TimeoutError):
                 async with asyncio.timeout(player.checkpoint_bytes / COMPARED_BYTES_PER_S):
-                    await self._monitor.until(lambda: undeclared.has_new_doubt or self._is_stopping)
+                    await self._monitor.until(lambda: undeclared.has_new_doubt or undeclared.is_stopping)
             if not undeclared.needs_comparison:  # Another checkpoint has served for it.
                 continue
             self._is_comparing = True
