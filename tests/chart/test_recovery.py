@@ -77,6 +77,10 @@ def test_a_rejection_starts_the_node_and_is_final(start, requested):
     assert not start(requested), "a rollback"
 
 
+def test_the_previous_release_is_told_to_keep_later_writes(start):
+    assert "--strict" in start(objects({"recover": REQUEST, "image": {"tag": "0.11.0"}})).split()
+
+
 @pytest.mark.parametrize("hours", [0, 2])
 def test_an_interrupted_attempt_is_resumed_only_within_an_hour(start, requested, hours):
     start(requested, KILLED)
