@@ -2,6 +2,7 @@
 
 import itertools
 import shutil
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -90,6 +91,14 @@ def test_an_unreachable_store_for_the_new_cluster_needs_consent(site, monkeypatc
     message = site.restore("download", f"--snapshots={lost.url}", code=2)
     accepted = message.partition("--accept-loss ")[2].split()[0]
     site.restore("download", f"--snapshots={lost.url}", f"--accept-loss={accepted}")
+
+
+def test_a_store_whose_driver_is_missing_here_needs_only_consent(site, monkeypatch):
+    monkeypatch.setitem(sys.modules, "rados", None)
+    message = site.restore("download", "--snapshots=rados://raftkv/new", code=2)
+    assert "python3-rados" in message
+    accepted = message.partition("--accept-loss ")[2].split()[0]
+    site.restore("download", "--snapshots=rados://raftkv/new", f"--accept-loss={accepted}")
 
 
 def test_up_discards_later_writes_only_with_consent(site, monkeypatch):
