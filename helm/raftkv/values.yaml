@@ -201,8 +201,8 @@ restore:
   snapshot: latest
   # Target revision for point-in-time recovery. If 0, the latest state or the selected snapshot is restored.
   toRevision: 0
-  # A restore stops if another cluster in the backup store has superseded the selected one. To discard that cluster's
-  # writes, set this to the revision in the error message.
+  # A restore stops if another cluster or backup store may have writes that the selected backup is missing. To discard
+  # those writes, set this to the revision in the error message.
   acceptLoss: 0
   # ID of the new cluster: 32 hexadecimal digits, not used before. Generate one with `openssl rand -hex 16`.
   newClusterId: ""
