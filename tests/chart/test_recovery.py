@@ -121,8 +121,10 @@ def test_the_drill_selects_the_same_state_as_the_restore():
     assert options <= set(drill["args"]) & set(container(pod_of(manifests), "restore")["command"])
 
 
-def test_an_empty_mirror_is_no_mirror():
-    assert pod_of(objects({"config": {"mirror": ""}})) == pod_of(objects())
+def test_an_empty_mirror_only_ends_the_mirror():
+    pod = pod_of(objects({"config": {"mirror": ""}}))
+    container(pod, "raftkv")["env"].remove({"name": "RAFTKV_MIRROR", "value": "none"})
+    assert pod == pod_of(objects())
 
 
 def test_a_held_volume_is_left_to_the_command(start, requested, tmp_path):

@@ -205,7 +205,7 @@ def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
 
             wait_settled(cluster)
             leader = cluster.wait_leader()
-            removed = changed(member(cluster, "remove", leader, "-o", "json"))
+            removed = changed(member(cluster, "remove", leader, "--yes", "-o", "json"))
             assert leader not in removed["after"]["voters"]
             assert cluster.wait_stopped(leader) == 1
             assert "To rejoin, add it" in "\n".join(cluster.last_log_lines(leader))
@@ -351,7 +351,7 @@ def test_a_lost_disk_is_replaced_under_its_old_name(nodes: LocalCluster) -> None
     nodes.start(lost)
     assert nodes.wait_stopped(lost) == 1, "an empty disk under a known name must be rejected"
     assert "empty" in "\n".join(nodes.last_log_lines(lost))
-    replaced = changed(member(nodes, "replace", lost, "-o", "json"))
+    replaced = changed(member(nodes, "replace", lost, "--yes", "-o", "json"))
     assert replaced["after"]["learners"] == [lost]
     shutil.rmtree(nodes.node_dir(lost))
     nodes.joining.add(lost)
@@ -432,7 +432,7 @@ def test_no_leader_lacks_acknowledged_writes_after_a_disk_loss(tmp_path: Path) -
             item = client.get("late/19")
             assert (item.value, item.revision) == (b"two have it", acknowledged[-1].revision)
             assert len(list(client.list("late/"))) == 20
-        replaced = changed(member(cluster, "replace", wiped, "-o", "json"))
+        replaced = changed(member(cluster, "replace", wiped, "--yes", "-o", "json"))
         assert replaced["after"]["learners"] == [wiped]
         cluster.wait_ready([wiped])
         with SyncClient([cluster.api_url(wiped)]) as client:
@@ -477,7 +477,7 @@ def test_a_removed_member_serves_for_its_extra_drain_time_or_until_sigterm(tmp_p
     with operating(tmp_path, "--drain-removed-seconds=60", nodes=2) as operator:
         cluster = operator.cluster
         (removed,) = set(cluster.names) - {cluster.wait_leader()}
-        assert member(cluster, "remove", removed).returncode == 0
+        assert member(cluster, "remove", removed, "--yes").returncode == 0
         wait_until(lambda: not cluster.status(removed)["ready"])
         put = [sys.executable, "-m", "raftkv", "kv", "put", "a", "1", "--endpoints", cluster.api_url(removed)]
         subprocess.run(put, check=True)
