@@ -226,7 +226,7 @@ def test_commands_find_the_store_variables_of_ones_own_cluster(
 ) -> None:
     detach()
     node, store, variables = f"http://127.0.0.1:{port}", "rados://pool/a", {"RAFTKV_CEPH_CONF": "/conf"}
-    save_backups(DATA, BackupSettings(store, None, False, variables))
+    save_backups(DATA, BackupSettings(store, None, variables))
     assert local_store_variables(node, store) == variables
     assert not local_store_variables(node, "rados://pool/b")
     assert not local_store_variables(f"http://other.example:{port}", store)
