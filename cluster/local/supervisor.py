@@ -195,7 +195,7 @@ class NodeSupervisor:
                 report(f"{name} was {cause_of(code) if code else 'stopped'}, and restarts in {delay:g} s")
                 return
             report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
-        for line in self._cluster.last_log_lines(name, count=8, only_last_run=True):
+        for line in self._cluster.last_log_lines(name, count=12, only_last_run=True):
             _print(f"    {line}")
 
     def _wait_for_first_backup(self) -> None:
