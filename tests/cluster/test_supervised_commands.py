@@ -760,7 +760,8 @@ def test_ctrl_c_ends_only_a_script_that_runs_a_command_under_a_lock(
     holder, command, has_command, waits, code
 ) -> None:
     if waits:
-        holder.client.put("name/other", "", ttl_s=600)
+        lease = holder.client.grant_lease(600)
+        holder.client.put(f"name/{lease}", "", lease=lease)
     # The terminal must stay open until raftkv has exited, so bash is its only shell.
     caller = f'exec setsid --ctty --wait bash -c \'"$@"; echo $? > code\' bash "$@" <&{holder.terminal}'
     setup = "" if has_command else "del sys.argv[sys.argv.index('--') :]"
@@ -791,12 +792,10 @@ def test_only_the_standby_of_a_service_ignores_reload_signals(holder, command, t
 
 
 @pytest.mark.parametrize("command", ["lock", "elect"])
-def test_a_wait_behind_an_unrelated_key_is_explained(holder: Holder, command: str) -> None:
+def test_an_unrelated_key_under_the_name_causes_no_wait(holder: Holder, command: str) -> None:
     holder.client.put("name/session", "", ttl_s=600)
-    holder.start(command, "exit 42", caller='exec "$@" 2> errors')
-    wait_until(lambda: "blocked by a key under 'name/'" in holder.read("errors"), "the reason")
-    holder.client.delete("name/session")
-    assert (holder.process.wait(HANG_S), holder.read("errors").count("blocked")) == (42, 1)
+    holder.start(command, "exit 42")
+    assert holder.process.wait(HANG_S) == 42
 
 
 def test_a_renewal_reveals_a_deleted_key(holder: Holder, capfd) -> None:

@@ -171,7 +171,7 @@ def test_cluster_is_not_ready_until_its_leader_is_known(
     with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
         patched.setattr(cluster, "alive", lambda name: True)
         patched.setattr(cluster, "pid", lambda name: 57)
-        patched.setattr(cluster, "get", lambda name, path: (200, b""))
+        patched.setattr(cluster, "get", lambda name, path: Reply(200, b""))
         up = Announcer(cluster)
         up.report_changes({"n1": {"role": "follower", "leader": None, "term": 0}})
         assert "ready" not in capsys.readouterr().out
