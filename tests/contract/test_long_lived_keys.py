@@ -65,13 +65,12 @@ async def test_a_key_lasts_as_long_as_its_first_request_says(node: Node, http: H
     assert (await count(http, "order/5000")).json["value"] == 4
 
 
-async def test_the_remedies_for_a_refused_sequence_number_work(http: Http) -> None:
+async def test_a_short_lived_key_is_found_by_a_retry_with_a_lifetime(http: Http) -> None:
     await count(http, "order/5000", "")
-    assert "NAME-NUMBER or add idempotency_ttl" in (await count(http, "order/17", "")).json["detail"]
     replies = (
         await count(http, "order/5000"),
         await count(http, "order/17"),
-        await count(http, "order-18", ""),
+        await count(http, "order/18", ""),
     )
     assert [reply.json["value"] for reply in replies] == [1, 2, 3]
 

@@ -53,7 +53,7 @@ async def test_the_number_of_keys_in_a_forbidden_lock_has_no_effect(admin: Http,
     await admin("POST", "/v1/batch", b"".join(lines))
     writes = [f"PUT shop/a?lock={name}&token=1" for name in ("hr", "none")]
     assert statuses(await multiplex(shop, *writes)) == [403, 403]
-    assert statuses(await multiplex(admin, *writes)) == [None, 412]
+    assert statuses(await multiplex(admin, *writes)) == [412, 412]
 
 
 @pytest.mark.parametrize("header", [("Idempotency-Key", "k"), ("If-Match", '"9"'), ("If-None-Match", "*")])
