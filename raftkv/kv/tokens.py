@@ -381,10 +381,13 @@ class TokenTable:
         """Removes a token or a user, by the rules of the protocol `level`."""
         self._reindex(token.id, None)
         self.table.delete(token.id.encode())
-        if level >= WITH_LASTING_TOKENS and not isinstance(token, User):
-            self.note_revoked(is_root=token.is_root)
-        self._derive()
         self.version += 1
+        if isinstance(token, User):
+            return
+        if level >= WITH_LASTING_TOKENS:
+            self.note_revoked(is_root=token.is_root)
+        else:
+            self._derive()
 
     def note_revoked(self, *, is_root: bool) -> None:
         """Records that the cluster has had a token which the table lacks."""
