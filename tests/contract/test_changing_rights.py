@@ -63,10 +63,9 @@ class Team:
 @pytest.fixture
 async def team() -> AsyncIterator[Team]:
     node = await start_node(Limits(), security=Security(auth="tokens"))
+    node.service.machine.tokens.set_role(Role("team", (*OWN, SHARED)))
     tokens = (install_token(make_token((role, b"")), node) for role in ("team", "admin"))
-    team = Team(node, *(replace(node.http, headers=tuple(token.headers.items())) for token in tokens))
-    team.set_role(*OWN, SHARED)
-    yield team
+    yield Team(node, *(replace(node.http, headers=tuple(token.headers.items())) for token in tokens))
     await node.close()
 
 

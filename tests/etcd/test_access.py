@@ -24,7 +24,7 @@ from raftkv.api.pipeline.accounting import WATCHES_PER_SLOT
 from raftkv.api.pipeline.request import Request
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
-from raftkv.kv.operations.put import LeasedPut
+from raftkv.kv.operations.put import ClaimLock
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
@@ -188,10 +188,9 @@ async def test_every_method_by_every_caller(name: str) -> None:
         if needs != OPEN:
             response = await call(stranger, spec.path, request, response_type)
             assert response == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
-    for key in (b"app/e/1", b"other/e/1"):  # the elected candidates
-        node.consensus.machine.apply(
-            node.consensus.machine.applied_index + 1, 0, LeasedPut(key, b"", ttl_ms=60_000)
-        )
+    for key in (b"app/e/e1", b"other/e/e1"):  # the elected candidates
+        claim = ClaimLock(key, b"", lease=0xE1, ttl_ms=60_000)
+        node.consensus.machine.apply(node.consensus.machine.applied_index + 1, 0, claim)
     for path, json_path, request, needs in STREAMS:
         allowed = all(permits(grants, need) for need in needs)
         response_type = etcd.WatchResponse if path == WATCH else etcd.LeaderResponse

@@ -172,7 +172,7 @@ async def test_an_election_observer_skips_values_only_if_its_own_were_dropped(
 
     async def proclaim(*values: str) -> None:
         for value in values:
-            await client.put("shop/leader/1", value, lease=lease)
+            await client.put(f"shop/leader/{lease}", value, lease=lease)
 
     def observed() -> list[bytes]:
         return [item.value for _, item in observer.advance(node.service.machine)]

@@ -131,6 +131,8 @@ def _comparable(call: Call, response: Response) -> Any:
         if isinstance(value, dict):
             if "json" in value.get("content-type", ""):  # Its length depends on the ignored fields.
                 value = {**value, "content-length": None}
+            if "_end" in value:  # So does an export's checksum. The lines that it covers are compared.
+                value = {**value, "sha256": None}
             return {name: without_ignored(each) for name, each in value.items() if name not in ignored}
         return list(map(without_ignored, value)) if isinstance(value, list | tuple) else value
 

@@ -69,9 +69,11 @@ def test_a_range_makes_a_writer_only_if_it_permits_writes() -> None:
         Caller(ANNA, team(reading(b"a", b"b"))).check_writes()
 
 
-def test_even_a_token_without_grants_is_managed_only_by_an_administrator() -> None:
+def test_a_token_without_grants_is_managed_only_by_an_administrator_of_all_keys() -> None:
+    """It may have lost a role that belonged to another team."""
     powerless, writer = make_token().record, Caller(make_token(("write", b"")).record)
-    assert Caller(make_token(("admin", b"a/")).record).administers(powerless)
+    assert Caller(make_token(("admin", b"")).record).administers(powerless)
+    assert not Caller(make_token(("admin", b"a/")).record).administers(powerless)
     assert not writer.administers(powerless)
     with pytest.raises(Forbidden, match="is not an administrator"):
         writer.check_token(powerless)
