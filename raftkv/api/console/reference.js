@@ -78,7 +78,8 @@ function requestForm(method, path, { summary, parameters, requestBody }, signal)
   const onclick = async () => {
     if (!fields.every(({ input }) => input.reportValidity())) return;
     sending?.abort();
-    const own = (sending = new AbortController());
+    const own = new AbortController();
+    sending = own;
     stop.hidden = false;
     const given = { path: {}, query: {}, header: {} };
     for (const { name, in: place, input } of fields) if (input.value) given[place][name] = input.value;
