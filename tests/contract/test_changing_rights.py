@@ -175,7 +175,7 @@ def change_role_in_turn(team: Team, grants: tuple[Grant, ...], monkeypatch: pyte
         ("DELETE", "/v1/kv?prefix=a/", None),
         ("DELETE", "/v1/leases/1", None),
         ("POST", "/v1/txn", b'{"success": [{"delete": {"prefix": "a/"}}]}'),
-        ("POST", "/v1/batch?lock=a/job&token={token}", b'{"op": "delete", "key": "a/job/1"}\n'),
+        ("POST", "/v1/txn?lock=a/job&token={token}", b'{"success": [{"delete": {"prefix": "a/"}}]}'),
     ],
 )
 async def test_a_write_in_its_turn(team: Team, grants, goes_on, method, target, body, monkeypatch) -> None:

@@ -24,7 +24,7 @@ from raftkv.api.pipeline.accounting import WATCHES_PER_SLOT
 from raftkv.api.pipeline.request import Request
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
-from raftkv.kv.operations.put import ClaimLock
+from raftkv.kv.operations.locks import ClaimLock
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers

@@ -388,7 +388,9 @@ class Generator:
 
     def _running_job(self, *, reads_lock: bool = False) -> Fields:
         queue = self._queue()
-        if fence := self._claim(queue + b"/fence"):
+        keys = self._machine.scan(queue + b"/fence/", queue + b"/fence0", 1_000)
+        if fences := sorted((each for each in keys if each.lease), key=lambda each: each.create_revision):
+            fence = self._any(fences[0], self._any(*fences))
             if reads_lock:
                 self._call.prefixes.add(fence.key.rpartition(b"/")[0] + b"/")
             return {"queue": queue, "lease": f"{fence.lease:x}", "token": fence.create_revision}

@@ -283,7 +283,7 @@ async def test_the_settings_reach_the_engine_and_the_disk(tmp_path: Path, monkey
         await until(lambda: node.engine)
         assert engine.call_args.kwargs["settings"] == EngineSettings(**settings)
         assert engine.call_args.kwargs["backup_store"].store is store
-        *_, used_keys, _, kept_bytes = directory.open.call_args.args
+        _, _, used_keys, _, kept_bytes, _ = directory.open.call_args.args
         assert (used_keys, kept_bytes, node.status().disk_key) == (keys, 3 << 20, keys.newest_id)
 
 

@@ -186,7 +186,14 @@ async def test_data_may_be_exactly_as_stale_as_a_read_allows(limit_ms: int) -> N
 
 
 @pytest.mark.parametrize(
-    ("key", "ttl_ms", "is_fenced"), [(b"k", 0, True), (b"k", 9, True), (b"c/1", 9, True), (b"c/1", 0, False)]
+    ("key", "ttl_ms", "is_fenced"),
+    [
+        (b"k", 0, True),
+        (b"k", 9, True),
+        (b"c/1", 9, True),
+        (b"0123456789abcdef/1", 0, False),
+        (b"order/1", 0, True),
+    ],
 )
 def test_the_terms_of_a_key_reach_the_log_but_not_its_digest(
     key: bytes, ttl_ms: int, is_fenced: bool

@@ -148,8 +148,8 @@ def test_each_error_has_an_exit_code_and_a_message(
         "changes --to-revision 40 --from URL",
         "revert last --to-revision 40 --yes --from URL",
         "diff --from revision:40 --store URL",
-        "drill --to-revision 40 --from URL",
-        "restore --to-revision 40 --from URL --data-dir DIR",
+        "drill --to-revision 40 --from URL --copy",
+        "restore --to-revision 40 --from URL --data-dir DIR --copy",
     ],
 )
 def test_a_revision_that_a_restore_skipped_names_its_cluster(source, url, tmp_path, words):
