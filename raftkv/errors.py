@@ -481,6 +481,10 @@ class ConfigError(Fatal):
     code = "config"
 
 
+class MissingDriver(ConfigError):
+    """The URL of a backup store is valid, but this machine lacks the package that opens it."""
+
+
 class JournalDamaged(Fatal):
     """The journal is damaged where acknowledged data may be. Names the file, the offset and what to do."""
 

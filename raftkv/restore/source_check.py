@@ -15,7 +15,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Target, choose_cluster
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.reading.timeline import Timeline
-from raftkv.errors import BadRequest, RaftkvError
+from raftkv.errors import BadRequest, MissingDriver, RaftkvError, StoreUnavailable
 from raftkv.restore.branches import advice
 from raftkv.restore.later_writes import (
     OpenStore,
@@ -66,7 +66,7 @@ class SourceCheck:
         try:  # If this restore has run before, its cluster has backed up there.
             with open_store(new_url) as store:
                 compare(store, new_url)
-        except RaftkvError as error:
+        except (StoreUnavailable, MissingDriver) as error:
             self._add_unchecked(f"{location_of(new_url)} may have later writes, but can't be read: {error}")
         if moved_to := successor_of(own.store, own.cluster):
             self._add_unchecked(f"the cluster has moved to {moved_to}: restore from that backup store")

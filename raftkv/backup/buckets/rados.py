@@ -55,7 +55,7 @@ from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
 from raftkv.backup.buckets.progress import is_monitored, probed_by
 from raftkv.backup.buckets.timeouts import FACTORS, MEASURED_BYTES_MIN, AdaptiveTimeout, long_listing
-from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable, without_credentials
+from raftkv.errors import ConfigError, MissingDriver, SnapshotMissing, StoreUnavailable, without_credentials
 from raftkv.system.text_files import name_of, without_name
 from raftkv.system.threads import DaemonExecutor
 
@@ -149,11 +149,11 @@ class Location:
 
 
 def load_binding() -> Any:
-    """Imports `rados`, or raises a ConfigError that names the package to install."""
+    """Imports `rados`, or raises MissingDriver, which names the package to install."""
     try:
         import rados
     except ImportError as error:
-        raise ConfigError(
+        raise MissingDriver(
             "a rados:// store requires Debian's Python binding for Ceph, and this Python can't load it "
             f"({error}). On Debian: apt-get install {PACKAGE}, which works only with the minor version of "
             "/usr/bin/python3. Then reinstall raftkv for that Python. In a checkout: "

@@ -8,7 +8,7 @@ from raftkv.backup.buckets.bucket import Bucket, KnownCatalogues
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
 from raftkv.backup.buckets.rados import Location, RadosBucket
-from raftkv.errors import ConfigError, without_credentials
+from raftkv.errors import ConfigError, MissingDriver, without_credentials
 
 
 def open_bucket(url: str, environment: Mapping[str, str], keys: Sequence[bytes] = ()) -> Bucket:
@@ -37,7 +37,7 @@ def _open_s3(url: str) -> Bucket:
     try:
         from raftkv.backup.buckets.s3 import S3Bucket
     except ImportError as error:
-        raise ConfigError(
+        raise MissingDriver(
             f"an s3:// store needs {error.name}, which is not installed. Reinstall raftkv with the s3 extra. "
             "In a checkout: pipx install --force '.[s3]', or pip install '.[s3]'"
         ) from error

@@ -101,6 +101,12 @@ def test_a_store_whose_driver_is_missing_here_needs_only_consent(site, monkeypat
     site.restore("download", "--snapshots=rados://raftkv/new", f"--accept-loss={accepted}")
 
 
+@pytest.mark.parametrize("url", ["radoss://raftkv/new", "rados:/raftkv/new", "file://relative/path"])
+def test_consent_does_not_cover_a_malformed_url(site, url):
+    message = site.restore("download", f"--snapshots={url}", "--accept-loss=1000000", code=2)
+    assert "file:///ABSOLUTE/PATH" in message
+
+
 def test_up_discards_later_writes_only_with_consent(site, monkeypatch):
     monkeypatch.setattr("cluster.commands.setup.up.check_ports_are_free", Mock())
     monkeypatch.setattr("cluster.commands.setup.up._run_cluster", Mock(return_value=0))
