@@ -22,7 +22,7 @@ from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.reading.timeline import Timeline
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, without_credentials
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.node.salvage import LogEnd, Salvaged
 from raftkv.restore.branches import advice as branch_advice
@@ -163,8 +163,8 @@ def _not_found(
 
 
 def location_of(url: str) -> str:
-    """Returns a store's URL without its connection options. A directory may be given by its path."""
-    return new_store_url(url).partition("?")[0].rstrip("/")
+    """Returns a store's URL without credentials and options. A directory may be given by its path."""
+    return without_credentials(new_store_url(url)).partition("?")[0].rstrip("/")
 
 
 def mirror_name(location: str) -> str:

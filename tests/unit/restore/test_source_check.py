@@ -107,6 +107,13 @@ def test_consent_does_not_cover_a_malformed_url(site, url):
     assert "file:///ABSOLUTE/PATH" in message
 
 
+def test_a_missing_driver_does_not_reveal_credentials_in_the_url(site, monkeypatch):
+    monkeypatch.setitem(sys.modules, "raftkv.backup.buckets.s3", None)
+    message = site.restore("download", "--snapshots=s3://key:SECRET@bucket/new", code=2)
+    assert "s3://bucket/new" in message
+    assert "SECRET" not in message
+
+
 def test_up_discards_later_writes_only_with_consent(site, monkeypatch):
     monkeypatch.setattr("cluster.commands.setup.up.check_ports_are_free", Mock())
     monkeypatch.setattr("cluster.commands.setup.up._run_cluster", Mock(return_value=0))
