@@ -74,7 +74,6 @@ nav:
           - guide/copy-rename-undo.md
           - guide/import-export.md
           - guide/sync-from-git.md
-      - guide/console-behind-proxy.md
   - Deployment:
       - deploy/systemd.md
       - deploy/kubernetes-helm.md
@@ -86,7 +85,6 @@ nav:
       - Planning:
           - deploy/sizing.md
           - deploy/high-availability.md
-          - deploy/multi-zone.md
           - deploy/load-balancers.md
       - Other deployment methods:
           - deploy/run-manually.md
@@ -143,7 +141,6 @@ nav:
       - Details for operators:
           - reference/cluster.md
           - reference/security.md
-          - reference/multi-tenancy.md
           - reference/backup.md
           - reference/ceph.md
   - Performance:

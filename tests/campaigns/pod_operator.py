@@ -239,9 +239,9 @@ class PodOperator(Operator):
         self.follow("Prepare for recovery")
         self.note_cluster()
         self.run("original=$lost store=$mirror clone_store=file:///stores/clone")
-        for title in ("Download a backup", "Clone a cluster from a backup"):
-            for step in examples(section("docs/operate/kubernetes-maintenance.md", title)):
-                self.run(step.text)
+        for step in examples(section("docs/operate/kubernetes-maintenance.md", "Download a backup")):
+            self.run(step.text)
+        self.follow("Clone a cluster from a backup")
         key = 'RAFTKV_BACKUP_KEY="$(kubectl exec kv-raftkv-0 -- cat /etc/raftkv/backup-keys)"'
         self.run(f"{key} {sys.executable} -m raftkv backup drill --nodes 1 --from saved")
         self.run(uninstall)

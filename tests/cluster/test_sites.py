@@ -1,4 +1,4 @@
-"""Follows docs/deploy/multi-zone.md on a deployed cluster, command by command, with local addresses."""
+"""Follows docs/deploy/high-availability.md on a deployed cluster, command by command, on local addresses."""
 
 import asyncio
 import re
@@ -25,7 +25,7 @@ class Sites(DeployedCluster):
     def __init__(self, directory):
         super().__init__(directory, STEADY, nodes=4, base_port=find_base_port(4))
         recovery = sections((DOCS / "operate/disaster-recovery.md").read_text())["Recover other deployments"]
-        text = (DOCS / "deploy/multi-zone.md").read_text() + recovery
+        text = (DOCS / "deploy/high-availability.md").read_text() + recovery
         blocks = re.findall(r"```sh\n(.*?)```", text.replace("\\\n", ""), re.DOTALL)
         self.lines = re.sub(r"\s*&&\s*", "\n", "".join(blocks)).splitlines()
         self.serving = {}  # the page's flags for each node

@@ -17,8 +17,8 @@ from tests.deployed.proxy import nginx
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("nginx")]
 
-MANUAL = (Path(__file__).parents[2] / "docs/guide/console-behind-proxy.md").read_text()
-SITE, BASIC = re.findall(r"```nginx\n(.*?)```", MANUAL, re.DOTALL)
+MANUAL = (Path(__file__).parents[2] / "docs/deploy/load-balancers.md").read_text()
+SITE, BASIC = re.findall(r"```nginx\n(.*?)```", MANUAL, re.DOTALL)[-2:]
 # A login service that admits everyone, and a page of another origin.
 NEIGHBOURS = """
 server {

@@ -29,7 +29,7 @@ VOLATILE_BY_ROUTE = {
     },
     "rpc_lease_time_to_live": {"TTL"},
 }
-# What all teams share. Each entry must be under "What teams can observe" in docs/reference/multi-tenancy.md.
+# What all teams share. Each entry must be under "What teams can observe" in docs/deploy/multi-tenancy.md.
 SHARED = {
     "status": {"keys", "bytes", "values"},
     "rpc_status": {"dbSize", "dbSizeInUse"},

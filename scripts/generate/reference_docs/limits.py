@@ -144,7 +144,7 @@ SECTIONS = {
         f"To determine which readers are affected, the cluster tracks the last {summaries.INTERVAL_KEYS_MAX} "
         "keys whose changes were discarded. It keeps a separate list for each prefix that has a quota "
         f"and for each key range between those prefixes, up to a total of {summaries.ALL_KEYS_MAX:,} keys. "
-        "This is how quotas [isolate teams](multi-tenancy.md#shared-resources) from each other's "
+        "This is how quotas [isolate teams](../deploy/multi-tenancy.md#shared-resources) from each other's "
         "writes. If "
         "other keys under your own prefix change frequently, also [save the progress of your "
         "watch](python-client-behavior.md#interrupted-watches-and-listings).\n\n"
