@@ -121,19 +121,8 @@ SECTIONS = {
         [
             ("Number of prefixes with a quota.", quotas.PREFIX_QUOTAS_MAX),
             ("Existing leases counted when a quota is first set on a token.", HELD_LEASES_MAX),
+            ("Keys by which queue workers can exceed a full quota.", queue_allowance.ALLOWANCE_KEYS),
         ],
-        "### Queues under a quota\n\n"
-        "So that workers can drain a [queue](../guide/work-queues.md) when a "
-        "[quota](../deploy/multi-tenancy.md#quotas) is exhausted, or when disk space or memory is low, their "
-        f"claims can exceed the limit by an allowance of {queue_allowance.ALLOWANCE_KEYS} keys, or less than "
-        "40 KiB. Error messages are dropped. As it fills up, attempts are no longer counted, first for dead "
-        "letters, and then workers wait for a job to end.\n\n"
-        "### Replicated objects under a quota\n\n"
-        "Replicated objects write a new checkpoint before they delete the previous one, so their quota "
-        "should be slightly more than twice their size. If less space is available, they replace their "
-        "log in a single transaction instead. This fallback supports a state size of up to two-thirds "
-        "of `--body-bytes-max`. If calls are still rejected, increase the quota. Never delete the keys "
-        "of a replicated object manually.",
     ),
     "History": Section(
         ["history_changes_max", "history_bytes_max", "history_seconds_max"],
