@@ -22,7 +22,7 @@ from cluster.local import find_base_port
 from raftkv.client import NotFound, SyncClient
 from tests.applications.catalog import APPLICATIONS, EMBEDDED_MEMBERS, QUEUES, USER_SCRIPTS, Application
 from tests.deployed.cluster import DeployedCluster, deployed
-from tests.documentation.examples import blocks
+from tests.documentation.examples import saved_files
 from tests.documentation.walk import PATH, ROOT
 from tests.support.waiting import HANG_S, wait_until
 
@@ -42,10 +42,10 @@ class Instance:
         self._deployment = deployment
         self.directory = deployment.directory / application.name
         self.directory.mkdir()
-        for block in blocks((ROOT / "docs" / application.page).read_text()):
-            if block.file in application.files:
-                text = re.sub(r"\b84([0-2]0)\b", lambda m: str(deployment.base_port + int(m[1])), block.text)
-                replace_file(self.directory / block.file, text)
+        files = saved_files((ROOT / "docs" / application.page).read_text())
+        for name in application.files:
+            text = re.sub(r"\b84([0-2]0)\b", lambda m: str(deployment.base_port + int(m[1])), files[name])
+            replace_file(self.directory / name, text)
         for name, text in USER_SCRIPTS.items():
             replace_file(self.directory / name, f"#!/bin/sh\n{text}\n", 0o700)
         replace_file(self.directory / "secret", deployment.embedded_secret)

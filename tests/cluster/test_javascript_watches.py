@@ -31,8 +31,7 @@ def run(program: str, second: str | None) -> list[str]:
 
 
 def test_the_example_resumes_only_in_the_same_cluster(second: str | None, resumes: bool) -> None:
-    guide = (ROOT / "docs/guide/javascript.md").read_text()
-    program = re.search(r'(?s)title="example.mjs"(.*?)const revision =', guide)[1]
+    program = (ROOT / "docs/examples/example.mjs").read_text().partition("const revision =")[0]
     program += """try { for await (const _ of watch("", 0)) onChange(); }
         catch (error) { console.log(error.message.split(";")[0]); }"""
     assert run(program, second) == ["change", "change" if resumes else "the cluster has changed"]

@@ -16,7 +16,7 @@ from threading import Thread
 import pytest
 
 from tests.deployed.cluster import DeployedCluster, Team, deployed
-from tests.documentation.examples import Example, Shell, examples, output_matches, sections
+from tests.documentation.examples import EXAMPLE_FILES, Example, Shell, examples, output_matches, sections
 from tests.support.waiting import wait_settled
 from tests.unit.fake_node import FakeNode, Reply, problem
 
@@ -176,9 +176,9 @@ def run_functions(script: str, variables: dict[str, str], *arguments: str) -> su
     ],
 )
 def test_the_javascript_example_remembers_an_unknown_outcome(first, settled: bool, outcome: str) -> None:
-    guide = (Path(__file__).parents[2] / "docs/guide/javascript.md").read_text()
+    functions = (EXAMPLE_FILES / "example.mjs").read_text().partition("const revision =")[0]
     responses = [first, (403, json.dumps({"outcome": "not_applied", "settled": settled}))]
-    program = f"""{re.search(r'(?s)title="example.mjs"(.*?)const revision =', guide)[1]}
+    program = f"""{functions}
         const headers = (body) => (body.startsWith("{{") ? {{ "Raftkv-Served-By": "n1" }} : {{}});
         const responses = {json.dumps(responses)}.map(
             ([status, body]) => new Response(body, {{ status, headers: headers(body) }}));

@@ -8,10 +8,11 @@ The blocks of a page mean this:
   matches anything within a line, and on its own line matches any number of lines.
 - Each `python` block runs as a separate program. A comment after a `print` is a line of expected output.
 - A block with `title="NAME"` is saved under that name for the commands that follow.
+- A file of `docs/examples/` that the page links to is saved under its name before the first command.
 - A block below the line `<!-- not run: REASON -->` is left out.
 - Blocks between the lines `<!-- For the test of this page:` and `-->`  run too, to wait as a reader would.
 
-Parsing is pure, and `Shell` does the I/O.
+Parsing is pure. `linked_files` and `Shell` do the I/O.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from pathlib import Path
 
 from markdown_it import MarkdownIt
 
+EXAMPLE_FILES = Path(__file__).parents[2] / "docs/examples"
+_LINKED_FILE = re.compile(r"\]\((?:\.\./|docs/)?examples/([\w.-]+)\)")
 _INFO = re.compile(r'(?P<language>\w*)(?: title="(?P<file>[^"]+)")?')
 _HIDDEN = "<!-- For the test of this page:"
 _NOT_RUN = re.compile(r"<!-- not run: (.+) -->")
@@ -109,6 +112,16 @@ def examples(markdown: str) -> Iterator[Example]:
         elif block.language == "python":
             lines = _PRINTED.findall(block.text)
             yield Example(block.line, block.text, "\n".join(lines) if lines else None, program=True)
+
+
+def linked_files(markdown: str) -> dict[str, str]:
+    """Returns the text of each file in `docs/examples/` that the page links to, by name."""
+    return {name: (EXAMPLE_FILES / name).read_text() for name in _LINKED_FILE.findall(markdown)}
+
+
+def saved_files(markdown: str) -> dict[str, str]:
+    """Returns the text of each file that a reader of the page saves, whether it is linked or shown."""
+    return linked_files(markdown) | {block.file: block.text for block in blocks(markdown) if block.file}
 
 
 def sections(markdown: str) -> dict[str, str]:

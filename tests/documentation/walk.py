@@ -28,7 +28,15 @@ from pathlib import Path
 
 from cluster.local import find_base_port, port_is_free, ports_of
 from cluster.local.processes import nodes_in, stop, supervisors_in
-from tests.documentation.examples import DEFAULT_SHELL, Example, Failed, Shell, examples, sections
+from tests.documentation.examples import (
+    DEFAULT_SHELL,
+    Example,
+    Failed,
+    Shell,
+    examples,
+    linked_files,
+    sections,
+)
 from tests.support import needs
 from tests.support.waiting import wait_until
 
@@ -96,6 +104,8 @@ class Walk:
 
     def run_page(self, page: str) -> int:
         """Runs every example and returns their number. Raises Failed at the first mismatch."""
+        for name, text in linked_files(page).items():
+            (self._directory / name).write_text(self.with_ports(text))
         count = 0
         for example in examples(self.with_ports(page)):
             self.run(example)

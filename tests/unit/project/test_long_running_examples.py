@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.applications.catalog import APPLICATIONS
-from tests.documentation.examples import blocks
+from tests.documentation.examples import blocks, saved_files
 
 ROOT = Path(__file__).parents[3]
 TERMINATING_FILES = {"hello.mjs", "example.mjs", "sync.sh", "test_greeting.py"}
@@ -48,7 +48,7 @@ def test_the_catalog_uses_the_commands_of_the_manual() -> None:
     for each in APPLICATIONS:
         page = (ROOT / "docs" / each.page).read_text()
         assert each.command in page or each.command.split()[1:] == list(each.files), each.name
-        assert all(f'title="{file}"' in page for file in each.files), each.name
+        assert set(each.files) <= saved_files(page).keys(), each.name
 
 
 @pytest.mark.parametrize(
