@@ -109,7 +109,6 @@ nav:
           - operate/systemd-maintenance.md
           - operate/kubernetes-maintenance.md
           - operate/credential-rotation.md
-          - operate/upgrade-notes.md
       - Runbooks:
           - operations.md
           - operate/recovery-systemd.md
@@ -117,10 +116,7 @@ nav:
   - etcd compatibility:
       - etcd/compatibility.md
       - etcd/migrate.md
-      - etcd/replace-in-place.md
-      - etcd/patroni.md
-      - etcd/kubernetes-on-raftkv.md
-      - etcd/differences.md
+      - etcd/patroni-and-kubernetes.md
   - Reference:
       - reference/guarantees.md
       - reference/http-api.md

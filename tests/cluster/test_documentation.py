@@ -16,9 +16,8 @@ from tests.documentation.examples import examples
 from tests.documentation.walk import FIRST_STEPS, PATH, START_CLUSTER, Walk
 
 DOCS = Path(__file__).parents[2] / "docs"
-# Other tests cover these pages. The tutorial, Ceph and k6 need a checkout (test_readme.py). Patroni needs
-# PostgreSQL and its user (tests/etcd/test_patroni.py). Pages that start etcd or Kubernetes need the default
-# ports (tests/etcd/test_moving.py and test_kubernetes.py). Embedded nodes need no cluster
+# Other tests cover these pages. The tutorial, Ceph and k6 need a checkout (test_readme.py). The page that
+# starts etcd needs the default ports (tests/etcd/test_moving.py). Embedded nodes need no cluster
 # (tests/embedded/test_page.py). The production page needs several hosts (test_init_hosts.py), Compose needs
 # Docker (test_container.py), and Helm a whole Kubernetes (scripts/campaigns/kubernetes.py).
 ELSEWHERE = {
@@ -27,12 +26,10 @@ ELSEWHERE = {
     "guide/embed-in-python.md",
     "deploy/kubernetes-helm.md",
     "operate/kubernetes-maintenance.md",  # tests/campaigns/test_runbook_pods.py
-    "etcd/kubernetes-on-raftkv.md",
     "performance/load-testing.md",
     "etcd/migrate.md",
     "guide/replicated-objects.md",
     "reference/replicated-objects.md",
-    "etcd/patroni.md",
     "deploy/systemd.md",
     "operate/recovery-kubernetes.md",  # tests/campaigns/test_runbook_pods.py
     "operate/recovery-systemd.md",

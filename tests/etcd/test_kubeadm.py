@@ -1,4 +1,4 @@
-"""A cluster with kubeadm's certificates and flags moves to raftkv: see `docs/etcd/replace-in-place.md`."""
+"""A cluster with kubeadm's certificates and flags moves to raftkv: see `docs/etcd/migrate.md`."""
 
 import asyncio
 import json

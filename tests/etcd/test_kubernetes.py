@@ -21,7 +21,16 @@ from tests.kubernetes import SEARCH_PATH
 from tests.kubernetes.control_plane import ADMIN, ControlPlane
 from tests.kubernetes.real_kubectl import check_kubectl
 
-PAGE = Path(__file__).parents[2] / "docs/etcd/kubernetes-on-raftkv.md"
+EXAMPLE = f"""```sh
+'{Path(__file__).parents[2]}/docs/examples/kube-apiserver.sh'
+```
+```output
+configmap/greeting created
+key …
+/registry/configmaps/default/greeting …
+hello
+```
+"""
 
 PODS_MAX = 500
 MACHINES = 5
@@ -80,7 +89,7 @@ def test_the_documented_kubernetes_setup_survives_leader_loss(tmp_path: Path) ->
     """Runs in a network namespace, where the API server's port is free."""
     path = os.pathsep.join([str(Path(sys.executable).parent), SEARCH_PATH])
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": path}) as walk:
-        assert walk.run_page(START_CLUSTER + PAGE.read_text()) >= 10
+        assert walk.run_page(START_CLUSTER + EXAMPLE) == 2
 
 
 async def service_accounts(kubernetes: ControlPlane, directory: Path) -> None:

@@ -18,8 +18,18 @@ from tests.campaigns.network import Network
 from tests.contract.conftest import start_node
 from tests.documentation.walk import PATH, START_CLUSTER, Walk
 
-PAGE = Path(__file__).parents[2] / "docs/etcd/patroni.md"
-SKIPPED_COMMANDS = {"^sudo apt-get install": "scripts/test has installed them"}
+EXAMPLE = f"""```sh
+'{Path(__file__).parents[2]}/docs/examples/patroni.sh'
+```
+```output
+…
+| db1 … Leader … running …
+| db2 … Sync Standby … running …
+…
+kept
+new
+```
+"""
 # PostgreSQL refuses to run as root, and the tests run as root.
 PATRONI = """#!/bin/sh
 exec setpriv --reuid postgres --regid postgres --clear-groups /usr/bin/patroni "$@"
@@ -92,8 +102,8 @@ def test_the_documented_setup_reaches_a_failover() -> None:
         (programs / "patroni").chmod(0o755)
         path = os.pathsep.join([str(programs), PATH])
         try:
-            with Walk(directory, environment={"PATH": path}, skip=SKIPPED_COMMANDS) as walk:
-                assert walk.run_page(START_CLUSTER + PAGE.read_text()) >= 10
+            with Walk(directory, environment={"PATH": path}) as walk:
+                assert walk.run_page(START_CLUSTER + EXAMPLE) == 2
         finally:
             for left in directory.glob("db*/postmaster.pid"):  # left by the kill, or by a failure
                 pid = int(left.read_text().split()[0])

@@ -1,6 +1,6 @@
 """The metrics that etcd's published alerts and dashboard use, where they have a true meaning here.
 
-Most are raftkv's own metrics under a second name. `docs/etcd/differences.md` lists those that are left out.
+Most are raftkv's own metrics under a second name. `docs/etcd/compatibility.md` lists the omitted ones.
 """
 
 from __future__ import annotations

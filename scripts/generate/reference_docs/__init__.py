@@ -128,7 +128,7 @@ def _metrics() -> list[str]:
         "Each node exposes the following metrics at `GET /metrics`, in the Prometheus text format. Metrics "
         "that do not apply to the role or configuration of a node are omitted.",
         _table(("name", "type", "labels", "description"), rows),
-        "Nodes also export a subset of the [etcd metrics](../etcd/differences.md#monitoring) and the "
+        "Nodes also export a subset of the [etcd metrics](../etcd/compatibility.md#monitoring) and the "
         "standard process metrics: " + ", ".join(f"`{name}`" for name in PROCESS_METRICS) + ".",
     ]
 

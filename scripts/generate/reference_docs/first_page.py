@@ -1,7 +1,7 @@
 """A hook for MkDocs that adds README.md and CHANGELOG.md to the site, so that neither has a second copy.
 
 README is the first page. It replaces the table of contents, which the site shows as its menu. The changelog
-is not in the menu, but the upgrade notes link to it.
+is not in the menu, but the upgrade guide links to it.
 """
 
 import re
