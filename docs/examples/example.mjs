@@ -57,7 +57,8 @@ async function* watch(prefix, after) {
     });
     if (!response) continue; // keep trying until the outage ends
     const id = response.headers.get("Raftkv-Cluster");
-    if (id && id !== (cluster ??= id)) throw new Error("the cluster has changed; read the keys again");
+    cluster ??= id;
+    if (id && id !== cluster) throw new Error("the cluster has changed; read the keys again");
     for await (const line of lines(response)) {
       const message = JSON.parse(line);
       if (message.code) break; // the next request reports the error, such as `compacted`

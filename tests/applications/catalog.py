@@ -102,7 +102,7 @@ APPLICATIONS = (
         holds_lock=True,
     ),
     Application("python-worker", "guide/work-queues.md", "python worker.py", ("worker.py",), _has_printed),
-    Application("curl-worker", "guide/queue-over-http.md", "sh worker.sh", ("worker.sh",), _has_printed),
+    Application("curl-worker", "guide/work-queues.md", "sh worker.sh", ("worker.sh",), _has_printed),
     # These form a cluster of their own, which has no tokens, certificates or backups.
     *(
         Application(

@@ -39,9 +39,8 @@ ELSEWHERE = {
 # To save starting a cluster for a few examples, these pages run after a related one, in its cluster.
 FOLLOWED_BY = {
     "guide/python-client.md": ("guide/client-in-production.md", "reference/http-api-behavior.md"),
-    "guide/import-export.md": ("guide/sync-from-git.md", "guide/command-line.md"),
+    "guide/import-export.md": ("guide/command-line.md",),
     "operate/monitoring.md": ("operate/credential-rotation.md",),
-    "guide/work-queues.md": ("guide/queue-over-http.md",),
 }
 PAGES = [
     page

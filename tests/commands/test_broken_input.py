@@ -91,7 +91,7 @@ def damage(path: Path, kind: str, random: Random) -> None:
 @pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("format", [*IMPORT_FORMATS, "dir"])
 def test_the_recipe_rejects_damaged_input_or_bounds_and_undoes_it(client, format, seed) -> None:
-    page = (Path(__file__).parents[2] / "docs/guide/sync-from-git.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guide/import-export.md").read_text()
     options = re.search(r'kv import app.yaml (.*) "\$@"', page)[1].split()
     limit, random = int(options[options.index("--max-deletes") + 1]), Random(f"{format} {seed}")
     store(client, {f"{'a' if n < limit else 'b'}/k{n}": f"v{n % 3}" for n in range(2 * limit + 2)})

@@ -302,7 +302,7 @@ def test_a_limit_does_not_allow_deleting_a_queue(client) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["--dry-run", "--yes"])
 def test_the_recipe_rejects_an_error_page_for_a_small_prefix(client, monkeypatch, option) -> None:
-    page = (Path(__file__).parents[2] / "docs/guide/sync-from-git.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guide/import-export.md").read_text()
     Path("sync.sh").write_text(re.search(r'(?s)title="sync.sh"\n(.*?)```', page)[1])
     Path("app.yaml").write_text("404: Not Found")
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")

@@ -10,7 +10,7 @@ import pysyncobj.batteries
 import pytest
 
 from raftkv.objects import typed
-from tests.documentation.examples import blocks
+from tests.documentation.examples import EXAMPLE_FILES, blocks
 
 # The examples annotate only what their frameworks require. Their calls to the client are still checked.
 WITHOUT_ANNOTATIONS = "# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls\n"
@@ -25,6 +25,8 @@ def test_type_checker_accepts_a_program_that_uses_the_client():
 @pytest.mark.slow
 def test_type_checker_accepts_the_examples_of_the_manual(tmp_path):
     root = Path(__file__).parents[2]
+    for file in EXAMPLE_FILES.glob("*.py"):
+        (tmp_path / file.name).write_text(WITHOUT_ANNOTATIONS + file.read_text())
     for page in (root / "docs").rglob("*.md"):
         for block in blocks(page.read_text()):
             if block.language == "python":
