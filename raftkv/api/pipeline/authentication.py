@@ -66,6 +66,11 @@ class AccessControl:
         return self._always_requires or (self._follows_tokens and self._consensus.machine.tokens.has_tokens)
 
     @property
+    def is_closed_by_tokens(self) -> bool:
+        """Whether clients need a token only because the cluster has had one."""
+        return self._follows_tokens and self._consensus.machine.tokens.closes_cluster
+
+    @property
     def guard(self) -> Guard | None:
         """The token verifier, or None while authentication is off. This can change whenever the log is
         applied.

@@ -245,6 +245,8 @@ class Pipeline(RequestPipeline):
                 advice = "In a browser, sign in to the console at /, and choose API"
             elif error.is_unknown and self.service.leadership.predecessors:
                 advice = TOKENS_ARE_RESTORED  # Every response names the predecessors, so this is no secret.
+            elif not error.presented and self.access_control.is_closed_by_tokens:
+                advice = "The cluster has had tokens, so it is open only if its nodes run with --auth off"
             else:
                 raise
             raise Unauthenticated(f"{error}. {advice}", presented=error.presented) from None
