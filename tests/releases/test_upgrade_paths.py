@@ -116,7 +116,8 @@ def test_a_majority_of_a_killed_cluster_starts_on_the_new_release(release: Relea
 
         cluster.restart_on(TODAY, "n1", "n2")
         cluster.write("n2")
-        assert cluster.status("n2")["protocol_level"] == LEVEL_MIN
+        # A follower may relay the leader's response before it has applied the entries before that write.
+        wait_until(lambda: cluster.status("n2")["protocol_level"] == LEVEL_MIN)
 
         cluster.restart_on(TODAY, "n3")
         cluster.assert_upgraded()

@@ -21,7 +21,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from tests.releases.workload.observing import align_revision, describe_text, steps
+from tests.releases.workload.observing import align_revision, describe_text, steps, wait_for_upload
 
 FILES = {
     "in.json": '{"db": {"host": "a b", "port": 5432, "on": true, "tags": ["x", "y"]}, '
@@ -256,6 +256,7 @@ ls bundle.tar.gz
 ? doctor --snapshots $STORE
 ? doctor --endpoints $CLOSED
 ? snapshot create
+upload
 ? backup verify latest --from $STORE
 backup export c/a --from $STORE
 head snapshot list
@@ -266,6 +267,7 @@ snapshot inspect missing
 ? backup download latest downloaded
 ? backup download missing nowhere --from $STORE
 ? backup create
+upload
 ? backup changes c/a --from $STORE
 ? backup changes c/none --from $STORE
 ? backup diff --from never --store $STORE
@@ -357,6 +359,8 @@ def observe(table: str) -> dict[str, Any]:
 def _run(words: list[str], variables: dict[str, str]) -> Any:
     if words == ["align"]:
         return align_revision()
+    if words == ["upload"]:
+        return wait_for_upload()
     match words:
         case ["cat" | "ls" | "settings", name] if not Path(name).exists():
             return "missing"

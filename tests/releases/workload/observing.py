@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from typing import Any
 
 from raftkv.client import SyncClient
+from tests.support.waiting import wait_until
 
 # Of these fields only the type counts. They are random, depend on timing, or are text for people.
 VARYING = re.compile(
@@ -58,6 +60,13 @@ def steps(table: str) -> list[tuple[str, str]]:
     return [
         (f"{line} ({count + 1})" if count else line, line) for line, count in zip(lines, repeats, strict=True)
     ]
+
+
+def wait_for_upload() -> None:
+    """Waits until the store has the whole log. A snapshot can arrive before the entries that it covers."""
+    leader = f"http://{os.environ['NODE']}"
+    with SyncClient(timeout_s=100) as client:
+        wait_until(lambda: client.status(leader)["log_archive"]["lag_entries"] == 0)
 
 
 def align_revision() -> None:
