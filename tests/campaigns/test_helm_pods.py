@@ -65,7 +65,7 @@ def test_a_lost_namespace_is_recovered_with_saved_secrets_and_without(on_pods, m
 
 
 def test_a_partial_upgrade_is_rolled_back_and_then_finished(on_pods, images, tmp_path):
-    page = section("docs/operate/kubernetes-maintenance.md", "Upgrade with the option to roll back")
+    page = section("docs/operate/kubernetes-maintenance.md", "Upgrade")
     start, roll_back, finish = (step.text for step in examples(page))
     old, new = PREVIOUS.version, VERSION
 
