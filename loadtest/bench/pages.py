@@ -1,7 +1,7 @@
 """Writes a run's figures into README and the manual: `scripts/bench.py --publish`.
 
 A page marks each place with `<!-- measured: NAME -->` and `<!-- end -->`. All places are written together, so
-that no page mixes two runs.
+that no page mixes two runs. `loadtest/RESULTS.md` has the long tables, of which the manual shows excerpts.
 """
 
 from __future__ import annotations
@@ -16,10 +16,20 @@ from loadtest.bench.cases import CPU, DURATION, ETCD, GRPC, HTTP, MEMORY, PEERS,
 from loadtest.bench.results import Comparison, Results, markdown
 
 PLACE: Final = re.compile(r"(<!-- measured: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+# The place `NAME-excerpt` has these columns of the first table in the place `NAME`.
+EXCERPTS: Final = {
+    "deployed": (0, 1, 4),
+    "requests": (0, 1, 2, 3, 4, 5, 6),
+    "python": (0, 1, 3),
+    "queues": (0, 1, 3),
+    "cpu": (0, 3),
+    "framework": (0, 1, 4),
+    "jobs": (0, 1, 3),
+}
 
 
 def pages(root: Path) -> list[Path]:
-    return [root / "README.md", *sorted((root / "docs").rglob("*.md"))]
+    return [root / "README.md", *root.glob("loadtest/*.md"), *sorted((root / "docs").rglob("*.md"))]
 
 
 def publish(results: Results, root: Path) -> list[str]:
@@ -27,6 +37,7 @@ def publish(results: Results, root: Path) -> list[str]:
     if objections := list(verdicts.objections(results)):
         return objections
     filled = texts(results)
+    filled |= excerpts(filled)
     for page in pages(root):
         page.write_text(PLACE.sub(lambda at: f"{at[1]}\n{filled[at[2]]}\n\n{at[3]}", page.read_text()))
     return []
@@ -35,6 +46,16 @@ def publish(results: Results, root: Path) -> list[str]:
 def texts(results: Results) -> dict[str, str]:
     """Returns the text of each place. A figure that the run lacks is left empty."""
     return {name: write(results) for name, write in PLACES.items()}
+
+
+def excerpts(full: Mapping[str, str]) -> dict[str, str]:
+    def excerpt(text: str, columns: Sequence[int]) -> str:
+        heading, _, *lines = text.partition("\n\n")[0].splitlines()
+        cells = (line.split("|")[1:] for line in (heading, *lines))
+        headings, *rows = ([row[column].strip() for column in columns] for row in cells)
+        return markdown(headings, rows)
+
+    return {f"{name}-excerpt": excerpt(full[name], columns) for name, columns in EXCERPTS.items()}
 
 
 def _run(results: Results) -> str:
@@ -46,9 +67,15 @@ def _headlines(results: Results) -> str:
     def row(name: str, case: cases.WithRate, comparison: Comparison) -> list[str]:
         name += ", over gRPC" if comparison.side == GRPC else ""
         rates = _rates(results, case, (comparison.side, *PEERS))
+        ours, etcds = (results.median(case.name, RATE, side) for side in (comparison.side, ETCD))
+        to_etcd = cell(Comparison(case.name, RATE, comparison.side, ETCD), ours and etcds and ours / etcds)
+        has_other_peers = any(rates[2:])
+        return [name, *rates, to_etcd, cell(comparison) if has_other_peers else ""]
+
+    def cell(comparison: Comparison, quotient: float | None = None) -> str:
         if (ratio := results.ratio(comparison)) is None:
-            return [name, *rates, ""]
-        return [name, *rates, f"{ratio.median:.2f}" if verdicts.is_clear(ratio) else "unclear"]
+            return ""
+        return f"{quotient or ratio.median:.2f}" if verdicts.is_clear(ratio) else "unclear"
 
     bursts = (*cases.HEADLINES, cases.GET)
     rows = [
@@ -56,12 +83,12 @@ def _headlines(results: Results) -> str:
         *(row(case.name, case, case.against(ETCD)) for case in (cases.PYTHON_PUT, cases.PYTHON_BLOCKING_PUT)),
         row("put, 64 clients, sustained", cases.SUSTAINED, cases.against_etcd(cases.SUSTAINED.name, RATE)),
     ]
-    table = markdown(["Requests per second", "raftkv", *PEERS, "Ratio"], rows)
+    table = markdown(["Requests per second", "raftkv", *PEERS, "Ratio to etcd", "To the fastest"], rows)
     return (
         f"{table}\n\n"
-        "raftkv is measured over HTTP, unless the row names another protocol. The ratio compares it with the "
-        "fastest\nother system. It is the median of the ratios in each round, so it can differ from the "
-        "quotient of the medians in its row.\n\n"
+        "raftkv is measured over HTTP, unless the row names another protocol. The ratio to etcd is the "
+        "quotient\nof the two rates. The ratio to the fastest other system is the median of the ratios in "
+        "each round.\n\n"
         f"Each system has three nodes and syncs every write. {results.about.machine}.\n"
         "Only the last row has TLS, authentication and snapshots; the others are short bursts.\n"
         f"{_default_build(results)}"

@@ -173,14 +173,14 @@ def test_each_kind_of_target_is_judged(case: str, side: str, meeting: float, mis
 
 def test_the_pages_report_http_even_if_grpc_is_faster() -> None:
     texts = pages.texts(run_with(PUT.name, GRPC, scaled(2)))
-    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 2.00 |" in texts["headlines"]
+    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 5.00 | 2.00 |" in texts["headlines"]
     assert f"| {PUT.name} | 17,500 | **28,000** | 3,500 | 7,000 | 8,750 | 2.00 (" in texts["requests"]
 
 
 def test_the_headlines_show_whichever_system_wins() -> None:
     ahead, behind = (pages.texts(run_with(PUT.name, NATS, scaled(by)))["headlines"] for by in (1, 5))
-    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 2.00 |" in ahead
-    assert f"| {PUT.name} | 17,500 | 3,500 | **35,000** | 8,750 | 0.50 |" in behind
+    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 5.00 | 2.00 |" in ahead
+    assert f"| {PUT.name} | 17,500 | 3,500 | **35,000** | 8,750 | 5.00 | 0.50 |" in behind
 
 
 @pytest.mark.parametrize(
@@ -196,14 +196,14 @@ def test_the_headlines_give_no_ratio_if_the_rounds_disagree() -> None:
 
 def test_the_headlines_have_the_sustained_rate_and_the_default_build() -> None:
     text = pages.texts(run_with(PUT.name, cases.INTERPRETED, scaled(0.8)))["headlines"]
-    assert "| put, 64 clients, sustained, over gRPC | **14,000** | 3,500 |  |  | 4.00 |" in text
-    assert "| put, 64 tasks, from Python | **17,500** | 3,500 |  |  | 5.00 |" in text
+    assert "| put, 64 clients, sustained, over gRPC | **14,000** | 3,500 |  |  | 4.00 |  |" in text
+    assert "| put, 64 tasks, from Python | **17,500** | 3,500 |  |  | 5.00 |  |" in text
     assert "reaches 60% to 75%" in text
 
 
 def test_the_headlines_show_a_blocking_put_that_etcd_wins() -> None:
     text = pages.texts(run_with(cases.PYTHON_BLOCKING_PUT.name, cases.ETCD, scaled(10)))["headlines"]
-    assert "| blocking put, from Python | 17,500 | **35,000** |  |  | 0.50 |" in text
+    assert "| blocking put, from Python | 17,500 | **35,000** |  |  | 0.50 |  |" in text
 
 
 def test_the_headlines_leave_out_an_unclear_result_of_the_default_build() -> None:
@@ -272,7 +272,19 @@ def test_publishing_rewrites_every_place_or_none(tmp_path: Path) -> None:
 
 def test_the_pages_have_each_place_once() -> None:
     found = [place[2] for page in pages.pages(ROOT) for place in pages.PLACE.finditer(page.read_text())]
-    assert sorted(found) == sorted(pages.PLACES)
+    assert sorted(found) == sorted([*pages.PLACES, *(f"{name}-excerpt" for name in pages.EXCERPTS)])
+
+
+def test_the_manual_has_excerpts_of_the_published_tables() -> None:
+    places = (place for page in pages.pages(ROOT) for place in pages.PLACE.finditer(page.read_text()))
+    published = {place[2]: place[0].removeprefix(place[1]).removesuffix(place[3]).strip() for place in places}
+    assert pages.excerpts(published).items() <= published.items()
+
+
+def test_an_excerpt_keeps_the_ratio_and_drops_later_tables() -> None:
+    lines = pages.excerpts(pages.texts(run_with()))["jobs-excerpt"].splitlines()
+    assert lines[0].endswith(" keys | raftkv | Ratio to etcd |")
+    assert lines[-1].endswith("| 0.25 (0.25 to 0.25) |")
 
 
 def test_the_load_generator_has_every_job_but_the_restart() -> None:
