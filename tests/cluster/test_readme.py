@@ -17,6 +17,7 @@ from tests.documentation.walk import CEPH_STEPS, FIRST_STEPS, ROOT, Walk, run_re
 def test_the_examples_that_need_only_python_and_curl(tmp_path: Path) -> None:
     """The test of a fresh clone runs them in zsh."""
     with walk_in_checkout(tmp_path, "bash") as walk:
+        walk.waits_for_killed_node = False
         assert walk.run_page(FIRST_STEPS) > 0
 
 

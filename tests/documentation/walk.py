@@ -77,6 +77,7 @@ class Walk:
     ) -> None:
         self.base_port = base_port or free_base_port()
         self.skipped: list[tuple[str, str]] = []
+        self.waits_for_killed_node = True  # as a reader does, unless the next command is pasted at once
         self._directory = directory
         self._skip_reasons = skip or {}
         self._echo = echo
@@ -134,7 +135,8 @@ class Walk:
             log = self._log if self._up_pid else leader.with_name("up.log")
             before = log.read_text().count(READY)
             self._shell.check(example, EXAMPLE_SECONDS)
-            wait_until(lambda: log.read_text().count(READY) > before, "the restart of the killed node")
+            if self.waits_for_killed_node:
+                wait_until(lambda: log.read_text().count(READY) > before, "the restart of the killed node")
         else:
             self._shell.check(example, EXAMPLE_SECONDS)
 
