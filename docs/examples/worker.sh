@@ -2,6 +2,9 @@
 # Runs the jobs of the queue shop/sms, and keeps running through outages. Usage: sh worker.sh
 api=${api:-http://127.0.0.1:8400/v1}
 headers=$(mktemp) && trap 'rm "$headers"' EXIT
+
+# A proxy's own page can have status 200, so a success must have the Raftkv-Served-By header.
+# If only a part of a job arrives in time, the retry allows longer for the download.
 post() {
   key=$(openssl rand -hex 16) seconds=8
   until reply=$(curl -sS --fail-with-body --connect-timeout 2 --max-time "$seconds" -D "$headers" -d "$2" \
@@ -13,6 +16,9 @@ post() {
   done
 }
 field() { printf %s "$reply" | jq -j ".job // empty | $1"; }
+
+# Replace `awk 1`, which prints its input, with the command that runs a job.
+# The lease is not renewed, so `timeout` stops the command before the claim expires.
 while true; do
   post claim '{"ttl": "50s", "wait": "5s", "protect_last_attempt": true}'
   claim=$(field '"&lease=\(.lease)&token=\(.token)"')

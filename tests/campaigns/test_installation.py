@@ -72,11 +72,13 @@ def test_each_installation_works_and_keeps_its_backup_stores_in_an_upgrade(
 ) -> None:
     remaining = set(BLOCKS)
 
-    def follow(words: str, *, before: str = "", then: str = "") -> None:
+    def follow(words: str, *, before: str = "", then: str = "", force: bool = False) -> None:
         """Runs the block that contains `words`, or else the inline command that begins with them."""
         inline = set(re.findall(f"`({re.escape(words)}[^`]*)`", PAGE))
         (text,) = {block for block in BLOCKS if words in block} or inline
         remaining.discard(text)
+        if force:
+            text = re.sub(r"(pipx|uv tool) install", r"\g<0> --force", text)
         shell("\n".join([before, text.replace("REPOSITORY", "file://localhost/origin"), then]))
 
     def imports(modules: str) -> str:
@@ -84,7 +86,8 @@ def test_each_installation_works_and_keeps_its_backup_stores_in_an_upgrade(
 
     def upgrade(words: str, version: str, modules: str) -> None:
         release = f"""sed -i 's/^version = .*/version = "{version}"/' pyproject.toml"""
-        follow(words, before=release, then=f"raftkv --version | grep -F {version}; {imports(modules)}")
+        check = f"raftkv --version | grep -F {version}; {imports(modules)}"
+        follow(words, before=release, then=check, force=True)
 
     is_gone = 'test -z "$(command -v raftkv)"'
     follow("git clone")
@@ -94,17 +97,17 @@ def test_each_installation_works_and_keeps_its_backup_stores_in_an_upgrade(
     follow("pipx install '.[s3,otel]'", then=imports("boto3, opentelemetry.sdk"))
     follow("pipx uninstall", then=is_gone)
     follow("pipx install --python", then=imports("rados"))
-    upgrade("pipx install --force --python", "99.1", "rados")
+    upgrade("pipx install --python", "99.1", "rados")
     follow("RAFTKV_COMPILE=1", then=f"raftkv --version 2>&1 | grep 'build: compiled'; {imports('rados')}")
     follow("pipx uninstall", then=is_gone)
 
     follow("uv tool install .", then="raftkv --version")
     follow("uv tool install --python", then=imports("rados"))
-    upgrade("uv tool install --force", "99.2", "rados")
+    upgrade("uv tool install --python", "99.2", "rados")
     follow("uv tool uninstall", then=is_gone)
 
     follow("sudo apt-get install pipx", then=imports("rados, boto3"))
-    upgrade("--force --system-site-packages '.[s3]'", "99.3", "rados, boto3")
+    upgrade("sudo apt-get install pipx", "99.3", "rados, boto3")
 
     activate = "source ~/project/bin/activate"
     for words, module in (

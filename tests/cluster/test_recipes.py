@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from tests.support.waiting import wait_settled
 from tests.unit.fake_node import FakeNode, Reply, problem
 
 PAGE = (Path(__file__).parents[2] / "docs/guide/recipes.md").read_text()
-SETUP = list(examples(PAGE.partition("\n## ")[0]))
+SETUP = [Example(0, f". {shlex.quote(str(EXAMPLE_FILES / 'requests.sh'))}", None)]
 RECIPES = sections(PAGE)
 del RECIPES["Service discovery"]  # tests/applications runs it through a leader kill and other faults.
 # After its first line of output, a program waits until its stdin is closed.

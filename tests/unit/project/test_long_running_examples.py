@@ -13,7 +13,7 @@ from tests.applications.catalog import APPLICATIONS
 from tests.documentation.examples import blocks, saved_files
 
 ROOT = Path(__file__).parents[3]
-TERMINATING_FILES = {"hello.mjs", "example.mjs", "sync.sh", "test_greeting.py"}
+TERMINATING_FILES = {"hello.mjs", "sync.sh", "test_greeting.py"}
 LONG_RUNNING = re.compile(
     r"raftkv (watch|elect|lock|queue work) |--retry-forever"
     r"|\b(gunicorn|uvicorn|uwsgi|celery) |while (true|:|sleep)"

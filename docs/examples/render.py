@@ -1,0 +1,18 @@
+"""Keeps config.json up to date, and runs a command after each change. Usage: python render.py COMMAND"""
+
+import json
+import logging
+import subprocess
+import sys
+from pathlib import Path
+
+from raftkv.client import SyncClient
+
+with SyncClient() as client, client.mirror("shop/config/", wait=False) as config:
+    for snapshot in config.updates():
+        try:
+            Path("config.new").write_text(json.dumps({key: snapshot.text(key) for key in snapshot}))
+            Path("config.new").replace("config.json")
+            subprocess.run(sys.argv[1:], check=True)
+        except (ValueError, subprocess.CalledProcessError) as error:
+            logging.error("revision %d was not applied: %s", snapshot.revision, error)

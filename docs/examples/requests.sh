@@ -1,0 +1,31 @@
+# shellcheck shell=dash
+# Functions for requests that survive a node failure. They need curl 7.76 and jq. Usage: . ./requests.sh
+api=${api:-http://127.0.0.1:8400/v1}
+uri() { jq -rn --arg name "$1" '$name | @uri'; }
+
+# Succeeds only if a node has responded, because a proxy's own page can have status 200.
+attempt() {
+  local headers code=0
+  headers=$(mktemp)
+  curl -s --fail-with-body --connect-timeout 3 --max-time 40 -D "$headers" "$@" &&
+    grep -qi '^raftkv-served-by:' "$headers" || code=1
+  rm "$headers"
+  return $code
+}
+
+# Retries for a minute, also after a dropped connection, which `curl --retry` does not.
+ask() {
+  local reply deadline=$(($(date +%s) + 60))
+  until reply=$(attempt "$@"); do
+    case $(printf %s "$reply" | jq -r 'select(.retryable == false or .code == "lock_held").code' 2>/dev/null) in
+      precondition_failed | lock_held | lock_lost | lease_not_found) return 1 ;;
+      '') [ "$(date +%s)" -lt "$deadline" ] && sleep 1 && continue ;;
+    esac
+    printf 'request failed, but may have been applied: %s\n' "${reply:-no response}" >&2
+    return 2
+  done
+  printf '%s\n' "$reply"
+}
+
+# The idempotency key makes a retried write happen once.
+send() { ask -H "Idempotency-Key: $(openssl rand -hex 16)" -H 'Content-Type: application/json' "$@"; }
