@@ -12,7 +12,7 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from raftkv.api.pipeline.routes import ROUTES
-from raftkv.api.rest.openapi import document
+from raftkv.api.rest.openapi import docstrings, document
 from raftkv.api.rest.openapi.examples import LINES, REQUESTS, RESPONSES
 from raftkv.api.rest.openapi.json_schema import REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
 from raftkv.api.wire.responses import JSON, NDJSON
@@ -144,3 +144,43 @@ def test_generated_clients_keep_the_return_types_of_their_reads() -> None:
         {"$ref": "#/components/schemas/KeyPage"},
         {"$ref": "#/components/schemas/Item"},
     ]
+
+
+def undescribed(schema: dict[str, Any], path: str, visited: set[str]) -> Iterator[str]:
+    """Yields the fields, at any depth, that have no description and are not an object that has one."""
+    schemas = DOCUMENT["components"]["schemas"]
+
+    def is_described(part: dict[str, Any]) -> bool:
+        target = schemas.get(part.get("$ref", "").rpartition("/")[2], {})
+        return "description" in part | target or any(map(is_described, part.get("anyOf", ())))
+
+    if (name := schema.get("$ref", "").rpartition("/")[2]) and name not in visited:
+        yield from undescribed(schemas[name], path, visited | {name})
+    for part in (*schema.get("anyOf", ()), *schema.get("allOf", ()), *filter(None, [schema.get("items")])):
+        yield from undescribed(part, path, visited)
+    for name, field in schema.get("properties", {}).items():
+        if not is_described(field) or field.get("description", "").startswith("The default is"):
+            yield f"{path}.{name}"
+        yield from undescribed(field, f"{path}.{name}", visited)
+
+
+def test_every_field_of_a_request_and_of_the_status_has_a_description() -> None:
+    described = {**REQUEST_SCHEMAS, "status": RESPONSE_SCHEMAS["status"]}
+    assert [field for name, schema in described.items() for field in undescribed(schema, name, set())] == []
+    assert "limits.limits.unit" in undescribed(RESPONSE_SCHEMAS["limits"], "limits", set())
+
+
+def test_a_docstring_describes_its_field_in_the_terms_of_json() -> None:
+    fields = DOCUMENT["components"]["schemas"]["NodeStatus"]["properties"]
+    assert fields["leader"]["description"] == "Name of the leader, or null if unknown."
+    assert fields["drill"]["description"] == "Null if `--drill-interval` is not set."
+
+
+def test_the_document_is_served_without_the_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    def missing(_module: object) -> str:
+        raise OSError("could not get source code")
+
+    monkeypatch.setattr(docstrings.inspect, "getsource", missing)
+    monkeypatch.setattr(docstrings, "_docstrings", docstrings._docstrings.__wrapped__)
+    schemas = document("1.0")["components"]["schemas"]
+    assert schemas["NodeStatus"]["properties"]["name"] == {"type": "string"}

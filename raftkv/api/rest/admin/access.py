@@ -73,36 +73,43 @@ _ROLE_BODY = '{"grants": [{"role": "read|write|admin", "prefix": PREFIX}, {"role
 
 
 class GrantBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """`read`, `write` and `admin` need a prefix: a grant for every key must say so. Other roles take none."""
-
     role: str
+    """`read`, `write`, `admin`, `operator`, or a custom role."""
     prefix: str | None = None
+    """Required for `read`, `write` and `admin`, and invalid for other roles. An empty prefix covers all
+    keys."""
 
 
 class IdentityBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The token's owner, as an identity provider names it."""
-
     issuer: str
+    """URL of the identity provider, or `certificate` for a TLS client certificate."""
     subject: str
+    """The token's owner, as the issuer names it."""
 
 
 class CreateBody(msgspec.Struct, forbid_unknown_fields=True):
     name: str
+    """Name of the token."""
     grants: list[GrantBody]
-    rate: int = 0  # 0 means unlimited
-    expires_in_seconds: int = 0  # 0 means never
+    """Its permissions."""
+    rate: int = 0
+    """Maximum operations per second on each node. 0 means unlimited."""
+    expires_in_seconds: int = 0
+    """Its lifetime, which cannot exceed that of its creator. With 0, it has no limit of its own."""
     identity: IdentityBody | None = None
+    """An external identity that authenticates in place of a secret."""
 
 
 class HandoverBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`to` is the id or the name of the new administrator's token. `dry_run` only reports the effect."""
-
     to: str
+    """ID or name of the new administrator's token."""
     dry_run: bool = False
+    """Only report the effect."""
 
 
 class RoleBody(msgspec.Struct, forbid_unknown_fields=True):
     grants: list[GrantBody]
+    """Its permissions."""
 
 
 async def create_token(request: Request) -> Response:

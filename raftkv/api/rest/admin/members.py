@@ -18,10 +18,10 @@ from raftkv.raft.membership import Add, Change, Demote, Promote, Remove, Substit
 
 
 class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`to`: the new leader. `among`: instead of `to`, the candidates from which the cluster selects one."""
-
     to: str | None = None
+    """Name of the new leader."""
     among: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None
+    """Instead of `to`, the candidates from which the cluster selects one."""
 
 
 async def transfer_leadership(request: Request) -> Response:
@@ -36,12 +36,14 @@ async def transfer_leadership(request: Request) -> Response:
 
 
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`peer`: the member's Raft address, HOST:PORT. `client_url`: the URL to which clients are sent."""
-
     name: str
+    """Name of the new member."""
     peer: str
+    """Its Raft address, as HOST:PORT."""
     client_url: str
+    """The URL to which clients are sent."""
     auto_promote: bool = False
+    """Promote it to a voter once it has caught up."""
 
 
 async def add_member(request: Request) -> Response:
@@ -75,9 +77,8 @@ async def demote_member(request: Request) -> Response:
 
 
 class ReplaceBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`by`: the name of the learner to promote."""
-
     by: str
+    """Name of the learner to promote."""
 
 
 async def replace_member(request: Request) -> Response:

@@ -39,14 +39,18 @@ class PrefixQuotaBody(msgspec.Struct, forbid_unknown_fields=True):
     """A limit that is left out or null does not apply. 0 permits nothing."""
 
     bytes_max: Unsigned | None = None
+    """Maximum total size of the keys and values."""
     keys_max: Unsigned | None = None
+    """Maximum number of keys."""
 
 
 class TokenQuotaBody(msgspec.Struct, forbid_unknown_fields=True):
-    """A limit that is left out or null does not apply. `watches_max` is for each node."""
+    """A limit that is left out or null does not apply."""
 
     leases_max: Unsigned | None = None
+    """Maximum number of leases in the cluster."""
     watches_max: Unsigned | None = None
+    """Maximum number of watches on each node."""
 
 
 async def get_usage(request: Request) -> Response:

@@ -13,6 +13,7 @@ from raftkv.kv.machine import Machine
 
 class ValuesBody(msgspec.Struct, forbid_unknown_fields=True):
     in_store: bool
+    """Whether tiered storage is enabled."""
 
 
 async def get_values(request: Request) -> Response:

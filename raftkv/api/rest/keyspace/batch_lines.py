@@ -13,7 +13,7 @@ The body is split as it arrives, in bounded memory. A line above the size limit 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, defstruct
@@ -22,7 +22,6 @@ from raftkv.api.rest.keyspace.bodies import (
     ON_KEY,
     TOP_LEVEL,
     KeyBody,
-    Member,
     Number,
     StrictBody,
     Text,
@@ -30,6 +29,7 @@ from raftkv.api.rest.keyspace.bodies import (
     check_utf8,
     decode_json,
     key_operation,
+    member,
     members_of,
     parse_value,
 )
@@ -133,19 +133,34 @@ class _Head(msgspec.Struct):
     end: bool = msgspec.field(name="_end", default=False)
 
 
+_OP = msgspec.Meta(description="The operation.")
+_OF_WRITE = (
+    member("if_revision", Number, "Write only if the key is at this revision. If 0, it must not exist."),
+    member("idempotency_key", Text, "Makes this line safe to retry."),
+    member("lock", Text, "Write only if `token` still holds this lock."),
+    member("token", Number, "Fencing token of the lock holder."),
+    member("idempotency_ttl", Ttl, "How long to retain the idempotency key."),
+)
+# The lines of an export are puts as well, with more members.
+_OF_EXPORT = (
+    member("create_revision", Number, "Ignored."),
+    member("mod_revision", Number, "Marks a line of an export, whose `lease` is ignored."),
+    member("version", Number, "Ignored."),
+    member("expires_in_ms", Number, "In a line of an export, the TTL."),
+)
+
+
 def _line_body(name: str) -> type[msgspec.Struct]:
     """Returns a line's type: the operation's members, plus what a request has in its headers and query."""
     kind = ON_KEY[name]
     members = list(members_of(kind.parameters).values())
     if issubclass(kind, KeyWrite):
-        members += [Member("if_revision", Number), Member("idempotency_key", Text)]
-        members += [Member("lock", Text), Member("token", Number), Member("idempotency_ttl", Ttl)]
-    if kind is Put:  # lines of an export are puts as well, with more members
-        members += [Member(field, Number) for field in ("create_revision", "mod_revision", "version")]
-        members += [Member("expires_in_ms", Number)]
-        return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(KeyBody,))
-    op = ("op", Literal[name])
-    return defstruct(f"{kind.__name__}Line", [op, *members], bases=(KeyBody,), kw_only=True)
+        members += _OF_WRITE
+    if kind is Put:
+        op = ("op", Annotated[Literal["put"], _OP], "put")
+        return defstruct("PutLine", [op, *members, *_OF_EXPORT], bases=(KeyBody,))
+    required_op = ("op", Annotated[Literal[name], _OP])
+    return defstruct(f"{kind.__name__}Line", [required_op, *members], bases=(KeyBody,), kw_only=True)
 
 
 LINE_BODIES = {name: _line_body(name) for name in ON_KEY}

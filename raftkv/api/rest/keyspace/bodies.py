@@ -11,10 +11,10 @@ from __future__ import annotations
 import re
 from codecs import BOM_UTF8
 from collections.abc import Iterable
-from typing import Any, Final, Literal, NamedTuple, TypeVar, get_args
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.wire.headers import stored_content_type
 from raftkv.api.wire.parsing import check_key, check_value, decode_base64, lease_of, parse_ttl_ms
@@ -30,6 +30,9 @@ T = TypeVar("T")
 Text = str | UnsetType
 Number = int | UnsetType
 Ttl = str | int | float | UnsetType  # a string with a unit, or seconds
+TextValue = Annotated[Text, Meta(description="The data, as text.")]
+Base64Value = Annotated[Text, Meta(description="Instead of `value`, binary data.")]
+JsonValue = Annotated[msgspec.Raw | UnsetType, Meta(description="Instead of `value`, any JSON.")]
 
 TOP_LEVEL: Final = ""  # the place of the whole body
 _LONGEST_LEASE: Final = (1 << 63) - 1
@@ -49,7 +52,9 @@ class KeyBody(StrictBody):
     """One key: as text, or in base64, since keys that came through etcd's API may be any bytes."""
 
     key: Text = UNSET
+    """The key."""
     key_base64: Text = UNSET
+    """Base64-encoded alternative to `key`, for binary keys."""
 
 
 class Member(NamedTuple):
@@ -60,30 +65,36 @@ class Member(NamedTuple):
     default: Any = UNSET
 
 
+def member(name: str, kind: Any, description: str, default: Any = UNSET) -> Member:
+    return Member(name, Annotated[kind, Meta(description=description)], default)
+
+
 def members_of(parameters: Iterable[Parameter]) -> dict[str, Member]:
     """Returns the members that stand for an operation's parameters, by name."""
-    return {member.name: member for parameter in parameters for member in _members_for(parameter)}
+    return {each.name: each for parameter in parameters for each in _members_for(parameter)}
 
 
 def _members_for(parameter: Parameter) -> list[Member]:
+    name, text = parameter.name, parameter.help
     match parameter.kind:
         case "value":
             return [
-                Member("value", Text),
-                Member("base64", Text),
-                Member("json", msgspec.Raw | UnsetType),
-                Member("content_type", str | None, default=None),
+                Member("value", TextValue),
+                Member("base64", Base64Value),
+                Member("json", JsonValue),
+                member("content_type", str | None, "The content type to store.", default=None),
             ]
         case "boolean":
-            return [Member(parameter.name, bool, default=False)]
+            return [member(name, bool, text, default=False)]
         case "integer":
-            return [Member(parameter.name, Number)]
+            default = f" The default is `{parameter.default}`." if parameter.default else ""
+            return [member(name, Number, text + default)]
         case "choice":
-            return [Member(parameter.name, Literal[parameter.choices], parameter.default)]
+            return [member(name, Literal[parameter.choices], text, parameter.default)]
         case "ttl":
-            return [Member(parameter.name, Ttl)]
+            return [member(name, Ttl, text)]
         case _:
-            return [Member(parameter.name, Text)]
+            return [member(name, Text, text)]
 
 
 def parse_arguments(body: Any, parameters: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:

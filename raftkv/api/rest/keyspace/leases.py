@@ -26,7 +26,9 @@ from raftkv.service.lock_queue import lock_prefix
 
 class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
     ttl: str | int | float
+    """Time to live, such as `30s`."""
     id: str | UnsetType = UNSET
+    """A lease ID of your choice, in up to 16 hexadecimal digits."""
 
 
 async def grant_lease(request: Request) -> Response:

@@ -43,14 +43,15 @@ CLAIM_BYTES: Final = 64  # A claim takes about this much of a page, without its 
 
 
 class LockBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`ttl` is the time to live of the lock's lease, `wait` the longest time to wait for the lock, and
-    `value` what other clients see. A caller that chooses the `lease` id keeps its place in the queue for
-    `ttl`, and can return to it with the same id."""
-
     ttl: str | int | float = "10s"
+    """Time to live of the lock's lease."""
     wait: str | int | float = 0
+    """How long to wait for the lock. By default, the request does not wait."""
     value: str = ""
+    """What other clients see about the holder."""
     lease: str | UnsetType = UNSET
+    """A lease ID of your choice. The caller then keeps its place in the queue for `ttl`, and can return to it
+    with the same ID."""
 
 
 async def take_lock(request: Request) -> Response:

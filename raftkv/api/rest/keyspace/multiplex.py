@@ -54,17 +54,22 @@ _NOT_INHERITED: Final = frozenset({*get_args(HeaderName), *INTEGRITY_HEADERS, "C
 
 
 class InnerRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """A request for one key, or one that adds or completes a job. `target` is its path and query. Its other
-    headers, such as Authorization, are those of the outer request."""
+    """A request addresses one key, or adds or completes a job."""
 
     method: Literal["GET", "PUT", "POST", "DELETE"]
+    """Its method."""
     target: str
+    """Its path and query."""
     headers: dict[HeaderName, str] = {}
+    """Its own headers, such as Content-Type, Idempotency-Key and If-Match. Others, such as Authorization, are
+    those of the outer request."""
     body: bytes = b""
+    """Its body, in base64."""
 
 
 class MultiplexBody(msgspec.Struct, forbid_unknown_fields=True):
     requests: Annotated[list[InnerRequest], msgspec.Meta(max_length=REQUESTS_MAX)]
+    """The requests, which run in any order."""
 
 
 class _Line(msgspec.Struct, omit_defaults=True, gc=False):

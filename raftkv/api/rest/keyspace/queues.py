@@ -68,43 +68,48 @@ _DelayMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
 
 
 class ClaimJobBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`ttl` is the time to live of the claim's lease, and `wait` the longest time to wait for a job. A job
-    that has already had `attempts_max` attempts becomes a dead letter, and null means no limit. While the
-    claim lasts, a request with the same new `lease` ID or idempotency key returns the same job. With
-    `protect_last_attempt`, the wait can end with `invited` instead of a job, and the next request claims the
-    job. A worker that has stopped while it waited then cannot use up any attempt."""
-
     ttl: str | int | float = "10s"
+    """Time to live of the claim's lease."""
     wait: str | int | float = 0
+    """How long to wait for a job. By default, the request does not wait."""
     attempts_max: _Attempts | None = ATTEMPTS_DEFAULT
+    """The number of attempts after which a job becomes a dead letter. Null means no limit."""
     lease: str | UnsetType = UNSET
+    """A new lease ID of your choice. While the claim lasts, a request with the same ID or idempotency key
+    returns the same job."""
     protect_last_attempt: bool = False
+    """Set this in a worker loop, so that a worker that stops while it waits uses up no attempt. The wait can
+    then end with `invited` and no job, so claim again whenever `job` is null."""
 
 
 class NextJobBody(msgspec.Struct, forbid_unknown_fields=True):
-    """These fields apply to the next job, as in `/v1/queues/claim`. If the response has no job, continue with
-    that route and the same new `lease` ID, which also finds a claim whose outcome was unknown."""
+    """These fields apply to the next job. The request never waits. If `job` is null, continue with
+    `/v1/queues/claim` and the same `lease`, which also finds a claim whose outcome was unknown. A job that is
+    offloaded or larger than 64 KiB has neither `value` nor `base64`, and must be read from its `key`."""
 
     ttl: str | int | float = "10s"
+    """Time to live of the claim's lease."""
     attempts_max: _Attempts | None = ATTEMPTS_DEFAULT
+    """The number of attempts after which a job becomes a dead letter. Null means no limit."""
     lease: str | UnsetType = UNSET
+    """A new lease ID of your choice. While the claim lasts, a request with the same ID or idempotency key
+    returns the same job."""
 
 
 class FailJobBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The first 1,000 characters of `error` are stored with the job. The delay starts at `backoff_ms` and
-    doubles with each attempt, up to `backoff_ms_max`. After `attempts_max` attempts, the job becomes a dead
-    letter, and null means no limit."""
-
     error: str = ""
+    """Why the attempt failed. The first 1,000 characters are stored with the job."""
     attempts_max: _Attempts | None = ATTEMPTS_DEFAULT
+    """The number of attempts after which a job becomes a dead letter. Null means no limit."""
     backoff_ms: _DelayMs = BACKOFF_MS
+    """The delay after the first attempt, which doubles with each further one."""
     backoff_ms_max: _DelayMs = BACKOFF_MS_MAX
+    """The longest delay."""
 
 
 class ReleaseJobBody(msgspec.Struct, forbid_unknown_fields=True):
-    """To keep the reason for an earlier failure, set `error` to the job's `previous_error`."""
-
     error: str = ""
+    """To keep the reason for an earlier failure, pass the job's `previous_error`."""
 
 
 async def _receive_job(request: Request) -> bytes:

@@ -24,9 +24,12 @@ from msgspec.structs import astuple
 from raftkv.api.rest.keyspace.bodies import (
     ON_KEY,
     TOP_LEVEL,
+    Base64Value,
+    JsonValue,
     KeyBody,
     StrictBody,
     Text,
+    TextValue,
     Ttl,
     check_queue_name,
     check_utf8,
@@ -66,39 +69,56 @@ class _RangeBody(KeyBody):
     """One key, all keys with a prefix, or those from `start` on and below `end`."""
 
     prefix: Text = UNSET
+    """Instead of `key`, all keys with this prefix."""
     prefix_base64: Text = UNSET
+    """Base64-encoded alternative to `prefix`, for binary keys."""
     start: Text = UNSET
+    """Instead of `key`, the keys from this one on."""
     start_base64: Text = UNSET
+    """Base64-encoded alternative to `start`, for binary keys."""
     end: Text = UNSET
+    """The first key after the range."""
     end_base64: Text = UNSET
+    """Base64-encoded alternative to `end`, for binary keys."""
 
 
 class CompareBody(_RangeBody, kw_only=True):
+    """A comparison of a range must hold for every key in it. An empty range compares like a missing key."""
+
     target: _Target
+    """What to compare. For a missing key, the revisions and the version are 0, and the lease is `"0"`."""
     op: CompareOperator = "=="
+    """The operator. `exists` takes only `==` and `!=`."""
     value: str | int | bool | UnsetType = UNSET
+    """What to compare it with: text or an integer for `value`, a boolean for `exists`, an ID for `lease`, and
+    otherwise an integer."""
     base64: Text = UNSET
+    """Instead of `value`, binary data to compare the key's value with."""
 
 
 class EnqueueBody(StrictBody):
-    """Adds a job to a queue, like `/v1/queues/add`. The job is in one of `value`, `base64` and `json`.
-    `delay` is the time until it becomes ready, such as `5m`. The response has the job's `id`."""
+    """Adds a job to a queue, like `/v1/queues/add`. The response has the job's `id`."""
 
     queue: Text = UNSET
+    """Name of the queue."""
     queue_base64: Text = UNSET
-    value: Text = UNSET
-    base64: Text = UNSET
-    json: msgspec.Raw | UnsetType = UNSET
+    """Base64-encoded alternative to `queue`, for binary keys."""
+    value: TextValue = UNSET
+    base64: Base64Value = UNSET
+    json: JsonValue = UNSET
     delay: Ttl = UNSET
+    """Time until the job becomes ready, such as `5m`."""
 
 
 def _operation_body(name: str) -> type[msgspec.Struct]:
     """Returns the type of the operation's member in the body."""
     kind = ON_KEY[name]
-    if name not in ON_RANGE:
-        return defstruct(f"{kind.__name__}Body", members_of(kind.parameters).values(), bases=(KeyBody,))
-    members = members_of(ON_RANGE[name].parameters) | members_of(kind.parameters)
-    return defstruct(f"{kind.__name__}Body", members.values(), bases=(_RangeBody,))
+    members, base, summary = members_of(kind.parameters), KeyBody, kind.summary
+    if name in ON_RANGE:
+        members = members_of(ON_RANGE[name].parameters) | members
+        base, summary = _RangeBody, f"{summary}, or a range of keys"
+    namespace = {"__doc__": f"{summary[0].upper()}{summary[1:]}."}
+    return defstruct(f"{kind.__name__}Body", members.values(), bases=(base,), namespace=namespace)
 
 
 _OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY} | {"enqueue": EnqueueBody}
@@ -115,13 +135,19 @@ else:
         ],
         bases=(StrictBody,),
         module=__name__,
+        namespace={"__doc__": "An operation has exactly one of these fields."},
     )
 
 
 class TransactionBody(StrictBody):
+    """A transaction may contain other transactions."""
+
     compare: list[CompareBody] = msgspec.field(default_factory=list)
+    """The comparisons."""
     success: list[OperationBody] = msgspec.field(default_factory=list)
+    """The operations to apply if all comparisons are true."""
     failure: list[OperationBody] = msgspec.field(default_factory=list)
+    """The operations to apply otherwise."""
 
 
 class _TooMany(Exception):

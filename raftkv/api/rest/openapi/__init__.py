@@ -1,4 +1,4 @@
-"""Generates the OpenAPI 3.1 document. PURE (no I/O).
+"""Generates the OpenAPI 3.1 document.
 
 It uses the server's own tables of routes, problems and limits, so the two can't drift apart.
 
@@ -9,12 +9,13 @@ clients would send them with every request, although some depend on a node's set
     headers.py       the headers of requests and responses
     errors.py        the error responses
     examples.py      the type and an example of each body; `json_schema.py` turns types into schemas
+    docstrings.py    the descriptions of the schemas' fields
 """
 
 from __future__ import annotations
 
 from raftkv.api.rest.openapi import errors, headers, paths
-from raftkv.api.rest.openapi.json_schema import COMPONENTS, Json
+from raftkv.api.rest.openapi.json_schema import Json, described_components
 from raftkv.api.wire.problems import PROBLEM
 
 
@@ -32,7 +33,7 @@ def document(version: str, *, tokens: bool = False) -> Json:
         "security": [{"token": []}] if tokens else [{"token": []}, {}],
         "paths": paths.by_template(),
         "components": {
-            "schemas": {**COMPONENTS, "Problem": errors.problem_schema()},
+            "schemas": {**described_components(), "Problem": errors.problem_schema()},
             "responses": {
                 "Problem": {
                     "description": "RFC 9457.",

@@ -1,4 +1,4 @@
-"""Derives JSON schemas, and examples that match them, from the types of the routes' bodies. No I/O."""
+"""Derives JSON schemas, and examples that match them, from the types of the routes' bodies."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Any, Final, is_typeddict
 
 import msgspec
 
+from raftkv.api.rest.openapi import docstrings
 from raftkv.api.rest.openapi.examples import EXAMPLES, REQUESTS, RESPONSES, AllOf, AnyOf
 from raftkv.api.rest.schemas import access, keys, leases, node, snapshots
 from raftkv.api.wire.problems import Problem
@@ -70,6 +71,14 @@ RESPONSE_SCHEMAS: Final = {route: _register(kind) for route, kind in RESPONSES.i
 REQUEST_SCHEMAS: Final = {route: _register(body.type) for route, body in REQUESTS.items()}
 _register(Problem)  # No route lists this type, but `COMPONENTS` must have it.
 _EXAMPLES: Final = {_REFERENCE + kind.__name__: example for kind, example in EXAMPLES.items()}
+
+
+def described_components() -> dict[str, Json]:
+    """Returns `COMPONENTS` with the docstrings of their fields. This reads source files, so it is too slow
+    to run at import."""
+    bodies = (*RESPONSES.values(), *(body.type for body in REQUESTS.values()))
+    kinds = (kind for body in bodies for kind in (body if isinstance(body, AllOf | AnyOf) else [body]))
+    return docstrings.described(COMPONENTS, kinds)
 
 
 def example_of(schema: Json) -> Any:

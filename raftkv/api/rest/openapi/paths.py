@@ -37,7 +37,7 @@ PATH_PARAMETERS = {
     "key": "The key: 1 to 4096 bytes of UTF-8. It may contain slashes.",
     "id": "ID of the resource. For a cluster member, this is its name.",
     "number": "Chunk number, starting at 0.",
-    "name": "Name of the resource. Slashes must be percent-encoded.",
+    "name": "Name of the resource. That of a lock or an election may contain slashes.",
 }
 
 
@@ -57,9 +57,9 @@ def by_template() -> Json:
 
 def _by_method(route: Route, operation_id: str) -> Json:
     """Returns the route's operations. A GET route also serves HEAD, whose responses have no bodies."""
-    operations = {route.method.lower(): _operation(route, operation_id)}
+    operations = {route.method.lower(): describe(route, operation_id)}
     if route.method == "GET":
-        head = operations["head"] = _operation(route, f"head_{operation_id}")
+        head = operations["head"] = describe(route, f"head_{operation_id}")
         for response in head["responses"].values():
             response.pop("content", None)
     return operations
@@ -107,7 +107,8 @@ def _either(of_key: Json, of_range: Json) -> Json:
     return merged
 
 
-def _operation(route: Route, operation_id: str) -> Json:
+def describe(route: Route, operation_id: str) -> Json:
+    """Returns the Operation Object of one route."""
     spec: Json = {
         "operationId": operation_id,
         "summary": route.summary,
