@@ -172,3 +172,8 @@ print(*sys.modules)"""
     output = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
     assert not {"cluster.formats", "cluster.migration", "raftkv.kv", "rich", "difflib"} & set(output.split())
     assert "raftkv.config.settings" not in output.split()
+
+
+@pytest.mark.parametrize("words", ["sync", "kv sync"])
+def test_a_sync_is_an_import_that_prunes(words):
+    assert re.search(r"raftkv kv import .*--prune", run(*words.split(), "config.yaml").stderr)

@@ -104,3 +104,10 @@ def test_help_flag_prints_usage() -> None:
         assert result.exit_code == 0, name
         assert result.output.startswith(f"Usage: {name} ")
         assert not re.search("INTEGER RANGE|FLOAT RANGE|x[<>]=", result.output), name
+
+
+def test_the_first_help_names_a_command_for_each_kind_of_recovery() -> None:
+    output = " ".join(CliRunner().invoke(cli, ["--help"]).output.split())
+    commands = re.findall(r"`(.+?)`", output.partition("To recover keys")[2].partition(".")[0])
+    assert len(commands) == 4
+    assert {f"raftkv {command}" for command in commands} <= ALL.keys()
