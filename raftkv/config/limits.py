@@ -167,8 +167,8 @@ class Limits:
         "bytes",
         within=(MIB, TIB),
         help="Maximum memory for the results stored under idempotency keys. Above this limit, writes "
-        "with an idempotency key are rejected with 429. A token can use at most as much memory as remains "
-        "free. Keys with an idempotency_ttl have a separate budget of the same size, which the memory of "
+        "with an idempotency key are rejected with 429. One token can use at most half of this "
+        "memory. Keys with an idempotency_ttl have a separate budget of the same size, which the memory of "
         "the container or host does not lower. Above it, such writes are rejected with 507.",
     )
     history_changes_max: int = _limit(
