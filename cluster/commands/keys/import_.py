@@ -131,17 +131,9 @@ def import_(**given: Any) -> None:
     FILE can be NDJSON (as for POST /v1/batch), nested JSON, YAML, TOML, .env, .properties, CSV, or the output
     of `consul kv export` or `etcdctl get -w json`. It can be compressed with gzip. Use - to read from stdin.
 
-    If the input is malformed, nothing is written. The exception is piped NDJSON, which is written as it
-    arrives. Each key is written exactly once, even if nodes fail during the import. An exported key expires
-    after the time that it had left, and locks are no longer held.
-
-    Ambiguous input is rejected, and the error names the option that resolves it. Input that looks incomplete
-    or damaged, such as a truncated export or a Git LFS pointer, is rejected unless you set --force.
-
-    With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
-    skipped. Empty input is rejected, and input that keeps none of the existing keys needs --force. Use
-    --max-deletes to guard against input that only looks valid. If another client writes one of the keys
-    concurrently, its write is kept and the command exits with code 4.
+    If the input is malformed, ambiguous or incomplete, nothing is written, and the error names any option
+    that resolves it. The exception is piped NDJSON, which is written as it arrives. Each key is written
+    exactly once, even if nodes fail. For all rules, see docs/reference/import-export.md.
 
     With --from-etcd, the command copies keys and leases, and then replicates changes continuously. When you
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,

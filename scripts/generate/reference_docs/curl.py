@@ -1,4 +1,4 @@
-"""A curl example for each operation of the HTTP API, for the cluster that `scripts/up` starts.
+"""A curl example for each operation of the HTTP API, for the cluster that `raftkv up` starts.
 
 Methods, paths and bodies come from the tables behind the OpenAPI document. This file adds what makes them
 runnable: arguments, and the commands that create and remove whatever a request refers to. A route that needs
@@ -10,17 +10,16 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import textwrap
 from dataclasses import dataclass
 
-from raftkv.api.pipeline.routes import BY_QUERY, ROUTES
+from raftkv.api.pipeline.routes import ROUTES
 from raftkv.api.rest.openapi.examples import REQUESTS
 from raftkv.api.rest.openapi.paths import ANY_TYPE
 
 URL = "http://127.0.0.1:8400"
-ROUTE_BY_OPERATION = {
-    **{route.name: route for route in ROUTES},
-    **{f"{route.name}_by_query": route for route in BY_QUERY.values()},
-}
+WIDTH = 100
+ROUTE_BY_OPERATION = {route.name: route for route in ROUTES}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,20 +47,27 @@ def _curl(operation: str, *path: str, query: str = "", body: object = None) -> s
         raise ValueError(f"the curl example of {operation} needs values for {route.template}")
     url = URL + template.format(*path) + (f"?{query}" if query else "")
     words = ["curl", "-sS"]
-    if route.method != "GET":
+    has_body = route.body is not None and body != ""
+    if route.method != ("POST" if has_body else "GET"):
         words += ["-X", route.method]
     words.append(f'"{url}"' if query or "$" in url else url)
     lines = [" ".join(words)]
-    if route.body is not None and body != "":
+    if has_body:
         body = REQUESTS[route.name].example if body is None else body
         text = body.rstrip("\n") if isinstance(body, str) else json.dumps(body)
-        media_type = "text/plain" if route.body == ANY_TYPE else route.body
-        lines += [f"-H 'Content-Type: {media_type}'", f"--data-binary {shlex.quote(text)}"]
-    return " \\\n  ".join(lines)
+        if route.body != ANY_TYPE:
+            lines[0] += f" -H 'Content-Type: {route.body}'"
+        lines.append(f"--data-binary {shlex.quote(text)}")
+    line = " ".join(lines)
+    return line if len(line) <= WIDTH else " \\\n  ".join(lines)
 
 
 def _save(variable: str, command: str, field: str = "id") -> str:
     return f"{variable}=$({command} | jq -r .{field})"
+
+
+def _function(name: str, *commands: str) -> str:
+    return f"{name}() {{\n" + textwrap.indent("\n".join(commands), "  ") + "\n}"
 
 
 def _of(
@@ -87,14 +93,22 @@ _PUT = (_curl("put_key", "hello"),)
 _GRANT_LEASE = (_save("LEASE", _curl("grant_lease")),)
 _ADD_JOB = (_curl("add_job", query="queue=mail"),)
 _CLAIM_QUERY = r"""| jq -r '.job | "lease=\(.lease)&token=\(.token)"'"""
-_CLAIM_JOB = (*_ADD_JOB, f"CLAIM=$({_curl('claim_job', query='queue=mail')} {_CLAIM_QUERY})")
+CLAIM_FUNCTION = _function(
+    "new_claim",
+    f"{_ADD_JOB[0]} > /dev/null",
+    f"{_curl('claim_job', query='queue=mail', body={'ttl': '10s'})} {_CLAIM_QUERY}",
+)
 _CREATE_TOKEN = (_save("ID", _curl("create_token")),)
 _REVOKE_TOKEN = (_curl("revoke_token", "$ID"),)
 _DEMOTE = (_curl("demote_member", "n3"),)
 _START_SNAPSHOT = (_save("OPERATION", _curl("create_snapshot")),)
 _POLL = _curl("get_operation", "$OPERATION")
-_TAKE_SNAPSHOT = (*_START_SNAPSHOT, f"while {_POLL} | grep -q running; do sleep 0.1; done")
-_SAVE_SNAPSHOT = (*_TAKE_SNAPSHOT, _save("SNAPSHOT", _POLL, "result.id"))
+SNAPSHOT_FUNCTION = _function(
+    "new_snapshot",
+    *_START_SNAPSHOT,
+    f"while {_POLL} | grep -q running; do sleep 0.1; done",
+    f"{_POLL} | jq -r .result.id",
+)
 _LOCAL_MEMBER = {"name": "n4", "peer": "127.0.0.1:8431", "client_url": "http://127.0.0.1:8430"}
 _DRY_RUN = "dry_run=true"
 _PREVIEW = "Remove `dry_run=true` to apply the change."
@@ -107,8 +121,6 @@ _EXAMPLES = dict(
         _of("change_key", "visits", query="op=incr&by=1", body=""),
         _of("list_keys", query="prefix=hello&limit=10", setup=_PUT),
         _of("delete_prefix", query="prefix=job/"),
-        _of("put_key_by_query", query="key=hello"),
-        _of("change_key_by_query", query="key=log&op=append"),
         _of("transact", setup=(_curl("put_key", "lock", body="me"),)),
         _of("get_lease", "$LEASE", setup=_GRANT_LEASE),
         _of("end_lease", "$LEASE", setup=_GRANT_LEASE),
@@ -121,18 +133,10 @@ _EXAMPLES = dict(
             query="token=$FENCING_TOKEN",
             setup=(_save("FENCING_TOKEN", _curl("take_lock", "report"), "token"),),
         ),
-        _of("campaign", "scheduler"),
-        _of("get_election", "scheduler"),
-        _of(
-            "resign",
-            "indexer",
-            query="token=$FENCING_TOKEN",
-            setup=(_save("FENCING_TOKEN", _curl("campaign", "indexer"), "token"),),
-        ),
         _of("add_job", query="queue=mail"),
         _of("claim_job", query="queue=mail", setup=_ADD_JOB),
         *(
-            _of(f"{how}_job", query="queue=mail&$CLAIM", setup=_CLAIM_JOB)
+            _of(f"{how}_job", query="queue=mail&$(new_claim)")
             for how in ("complete", "next", "fail", "release")
         ),
         _of("get_queue_stats", query="queue=mail"),
@@ -179,16 +183,16 @@ _EXAMPLES = dict(
             setup=(*_CREATE_TOKEN, _curl("set_token_quota", "$ID")),
             cleanup=_REVOKE_TOKEN,
         ),
-        _of("get_snapshot", "$SNAPSHOT", setup=_SAVE_SNAPSHOT),
-        _of("get_snapshot_manifest", "$SNAPSHOT", setup=_SAVE_SNAPSHOT),
-        _of("get_snapshot_chunk", "$SNAPSHOT", "0", options="--output chunk-0", setup=_SAVE_SNAPSHOT),
+        _of("get_snapshot", "$(new_snapshot)"),
+        _of("get_snapshot_manifest", "$(new_snapshot)"),
+        _of("get_snapshot_chunk", "$(new_snapshot)", "0", options="--output chunk-0"),
         _of(
             "delete_snapshot",
-            "$SNAPSHOT",
-            setup=(*_SAVE_SNAPSHOT, *_PUT, *_TAKE_SNAPSHOT),
+            "$OLDER",
+            setup=("OLDER=$(new_snapshot)", *_PUT, "new_snapshot"),
             note="The newest local snapshot cannot be deleted, so this example first takes a second one.",
         ),
-        _of("verify_snapshot", "$SNAPSHOT", setup=_SAVE_SNAPSHOT),
+        _of("verify_snapshot", "$(new_snapshot)"),
         _of("get_operation", "$OPERATION", setup=_START_SNAPSHOT),
         _of("console_file", "icon.svg"),
     ]

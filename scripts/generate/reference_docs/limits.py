@@ -130,13 +130,10 @@ SECTIONS = {
         "exceeds any of these limits, the oldest "
         "changes are discarded. In both the HTTP API and the etcd API, a watch, cursor or historical "
         "read remains valid if none of the discarded changes affect its keys.\n\n"
-        f"To determine which readers are affected, the cluster tracks the last {summaries.INTERVAL_KEYS_MAX} "
-        "keys whose changes were discarded. It keeps a separate list for each prefix that has a quota "
-        f"and for each key range between those prefixes, up to a total of {summaries.ALL_KEYS_MAX:,} keys. "
-        "This is how quotas [isolate teams](../deploy/multi-tenancy.md#shared-resources) from each other's "
-        "writes. If "
-        "other keys under your own prefix change frequently, also [save the progress of your "
-        "watch](python-client-behavior.md#interrupted-watches-and-listings).\n\n"
+        f"For this, the cluster tracks the last {summaries.INTERVAL_KEYS_MAX} keys whose changes were "
+        "discarded, separately for each prefix with a quota and each range between those, up to "
+        f"{summaries.ALL_KEYS_MAX:,} keys in total. If other keys under your prefix change frequently, also "
+        "[save the progress of your watch](python-client-behavior.md#interrupted-watches-and-listings).\n\n"
         "An explicit compaction invalidates all watches at earlier revisions, regardless of their keys. "
         "After a restore, a cursor is valid only if its revision is within the retained cluster-wide "
         "history.",
@@ -162,36 +159,20 @@ SECTIONS = {
             ("Sequence numbers retained per sequence, counting back from the highest.", idempotency.WINDOW),
             "idempotency_bytes_max",
         ],
-        "Unless `idempotency_ttl` is set, an "
-        "[idempotency key](../guide/http-api.md#idempotency-keys-and-safe-retries) "
-        "of the form `NAME/NUMBER` is part of a *sequence* if `NAME` is 16 lowercase hexadecimal digits, "
-        "optionally followed by a hyphen and a number. The Python client generates keys "
-        f"in this form. A sequence expires {idempotency.KEEP_MS // 60_000} to "
-        f"{2 * idempotency.KEEP_MS // 60_000} minutes after its last write. Delete requests may exceed "
-        "the memory limit for short-lived keys by 50%.\n\n"
-        "Only the most recent numbers of a sequence are retained, and an older one is rejected with 422 "
-        "`idempotency_expired`.\n\n"
-        "Clients that use sequence numbers can acknowledge responses, which allows the cluster to discard "
-        "them early. For example, sending `Raftkv-Acknowledged: 17` with `Idempotency-Key: NAME/18` "
-        "indicates that `NAME/1` through `NAME/17` will not be retried. If a delayed duplicate "
-        "arrives later, it is rejected with 422 `idempotency_expired`. An acknowledgment does not cancel "
-        "a request: one that has never been applied can still arrive and be applied once. The Python "
-        "client sends these acknowledgments automatically. Each write acknowledges the responses before "
-        "it, so a client's final responses are stored for up to 4 minutes after it exits.\n\n"
-        "Each stored response is charged to the token that made the request, and this accounting is "
-        "preserved across elections and restarts. A token cannot use more memory than remains free, so "
-        "a single token can use at most half of the limit. "
-        "If several tokens each fill their share with unacknowledged responses, the remainder can be too "
-        "small for another team's large response, such as a 900 KB job. In that case, have those clients "
-        "acknowledge their responses, or raise `--idempotency-bytes-max`.\n\n"
-        "A long-lived key (one with an `idempotency_ttl`) uses about 330 bytes on every node, plus the "
-        "size of any values in its response. The key is retained until it expires, even if its token is "
-        "revoked. To see which tokens have long-lived keys, run `raftkv usage`.\n\n"
-        "A single token can store about 400,000 long-lived keys by default, or about 16,000 if "
-        "`--memory-bytes-max` is 256MiB. Beyond that point, writes that specify `idempotency_ttl` are "
-        "rejected with status 507, while other writes are unaffected. The same error is returned if "
-        "disk space is low, or if the token already uses as much memory as remains available on the "
-        "most constrained voter.",
+        "Without `idempotency_ttl`, an "
+        "[idempotency key](../guide/http-api.md#idempotency-keys-and-safe-retries) of the form `NAME/NUMBER` "
+        "is part of a *sequence* if `NAME` is 16 lowercase hexadecimal digits, optionally followed by a "
+        "hyphen and a number. The Python client uses such keys. A sequence expires "
+        f"{idempotency.KEEP_MS // 60_000} to {2 * idempotency.KEEP_MS // 60_000} minutes after its last "
+        "write. The header `Raftkv-Acknowledged: 17` lets the cluster discard the responses to `NAME/1` "
+        "through `NAME/17` earlier, but does not cancel those requests. A duplicate whose response has been "
+        "discarded is rejected with 422 `idempotency_expired`.\n\n"
+        "If several tokens fill their shares of the memory, a large response may not fit. In that case, have "
+        "those clients acknowledge their responses, or raise the limit. Deletes may exceed it by 50%.\n\n"
+        "A key with an `idempotency_ttl` uses about 330 bytes on every node, plus any values in its "
+        "response, and outlives its token. A token can store about 400,000 of them by default, or 16,000 if "
+        "`--memory-bytes-max` is 256MiB, and `raftkv usage` shows how many it has. Further ones are rejected "
+        "with 507, as they are if a voter is low on disk space or memory.",
     ),
     "Tokens and roles": Section(
         [
@@ -261,17 +242,18 @@ SECTIONS = {
 }
 
 
-def limit_rows(section: Section) -> Iterator[tuple[str, str, str, str]]:
-    """Yields (description, default, flag, range)."""
+def limit_rows(section: Section) -> Iterator[tuple[str, str, str]]:
+    """Yields (description, default, flag and range)."""
     for row in section.rows:
         if isinstance(row, str):
             limit = LIMIT_BY_NAME[row]
             text = f"{limit.help.removeprefix('Maximum ')} {NOTES.get(row, '')}".rstrip()
             text = re.sub(r"(?<!\S)(--[\w-]+|\?timeout=|idempotency_ttl)", r"`\1`", text)
-            yield text[0].upper() + text[1:], _amount(limit, limit.default), f"`{limit.flag}`", _range(limit)
+            setting = f"`{limit.flag}`, {_range(limit)}"
+            yield text[0].upper() + text[1:], _amount(limit, limit.default), setting
         else:
             description, value = row
-            yield description, f"{value:,}" if isinstance(value, int) else value, "", "fixed"
+            yield description, f"{value:,}" if isinstance(value, int) else value, "fixed"
 
 
 def _range(limit: Limit) -> str:

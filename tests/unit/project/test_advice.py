@@ -15,6 +15,7 @@ from pathlib import Path
 from raftkv import errors
 from raftkv.api.pipeline.telemetry import alarms
 from raftkv.node.peers import admission, context, handshake
+from scripts.generate.reference_docs.error_codes import REMEDIES
 
 TESTS = Path(__file__).parents[2]
 NOT_FOLLOWED = {
@@ -54,15 +55,8 @@ def refusal_codes() -> set[str]:
     }
 
 
-def request_codes() -> set[str]:
-    """Returns the codes in the manual's table of remedies."""
-    page = (TESTS.parent / "docs/operate/troubleshooting.md").read_text()
-    table = page.partition("## Request errors")[2].partition("\n## ")[0]
-    return {code for cell in re.findall(r"(?m)^\| (`.*?) \|", table) for code in re.findall(r"`(\w+)`", cell)}
-
-
 def test_the_advice_of_every_alarm_and_error_is_followed_by_a_test() -> None:
-    expected = alarms.ALARMS.keys() | fatal_codes() | refusal_codes() | request_codes()
+    expected = alarms.ALARMS.keys() | fatal_codes() | refusal_codes() | REMEDIES.keys()
     assert followed() == expected - NOT_FOLLOWED
 
 

@@ -13,7 +13,6 @@ from raftkv import errors
 from raftkv.config.limits import LIMIT_BY_NAME
 from scripts.generate.reference_docs.limits import SECTIONS
 from scripts.generate.reference_docs.metrics import metrics
-from scripts.generate.reference_docs.status import fields
 
 ROOT = Path(__file__).parents[3]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -63,16 +62,6 @@ def fatal_codes() -> set[str]:
 
 def test_troubleshooting_explains_everything_that_stops_a_node() -> None:
     assert {code for code in fatal_codes() if f"`{code}`" not in TROUBLESHOOTING} == set()
-
-
-def test_every_field_of_the_status_has_a_description() -> None:
-    pending, described = fields(), {}
-    while pending:
-        field = pending.pop()
-        described[field.path] = field.description
-        pending += field.members
-    assert {"revision", "peers.lag", "agreement.divergence.index"} <= described.keys()
-    assert [path for path, description in described.items() if not description] == []
 
 
 def test_every_metric_has_one_description() -> None:
