@@ -67,7 +67,7 @@ def _contents() -> str:
         "# raftkv manual\n",
         "<!-- Generated from mkdocs.yml by `scripts/docs write`. -->\n",
         "If you are new to raftkv, begin with the [quick start](../README.md#quick-start).",
-        "Readers often ask how to",
+        "See also how to",
         "[run one node](getting-started/install.md#run-a-single-node),",
         "[what a transaction can compare](guide/http-api.md#what-a-transaction-can-compare), and how to",
         "[read the key `/app/x` with curl](guide/http-api.md#keys-that-begin-with-a-slash).",
