@@ -17,7 +17,8 @@ import yaml
 from raftkv.api.pipeline.telemetry.alarms import ALARMS
 from raftkv.config import kinds
 from raftkv.config.limits import LIMIT_BY_NAME
-from raftkv.config.settings import SETTINGS, Setting
+from raftkv.config.setting import Setting
+from raftkv.config.settings import SETTINGS
 from scripts.generate.reference_docs.client import client_reference
 from scripts.generate.reference_docs.command_line import command_reference
 from scripts.generate.reference_docs.http_api import http_reference

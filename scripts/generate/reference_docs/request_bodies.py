@@ -86,5 +86,5 @@ def _type(schema: Json) -> str:
         case ["array"]:
             return "list"
         case ["integer" | "boolean" | "object" as kind]:
-            return kind
+            return str(kind)
     return ""
