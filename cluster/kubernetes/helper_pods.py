@@ -7,6 +7,7 @@ a run that can create its first helper, before it has changed anything, has enou
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +25,8 @@ DRILL = "drill"  # with more memory
 MACHINE_SECONDS_MAX = 90  # Kubernetes takes about a minute to remove the pods of a deleted node.
 QUOTA_SECONDS_MAX = 30  # for a quota to stop counting a deleted pod
 REMOUNT_SECONDS_MAX = 60  # for a volume that has already used up its timeout with another helper
-_UNSCHEDULABLE = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
+# The scheduler's reasons that mean that the volume or its machine no longer exists.
+_GONE = re.compile(r"volume node affinity conflict|match PersistentVolume's node affinity|non-existent p")
 
 
 @dataclass(slots=True)
@@ -70,8 +72,9 @@ class HelperPods:
             return self._helpers.get(NO_VOLUME, started[0])
         return self._start(member, POD_SECONDS_MAX)
 
-    def mount(self, member: str, volume: str, timeout_s: float) -> str:
-        """Returns why the member's PersistentVolume can't be mounted, or "" if it can."""
+    def mount(self, member: str, volume: str, timeout_s: float, *, is_needed: bool) -> str:
+        """Returns why the member's PersistentVolume can't be mounted, or "" if it can. If its data may be
+        needed, any reason that is not known to concern the volume itself stops the command."""
         if member in self._unmountable:
             timeout_s = min(timeout_s, REMOUNT_SECONDS_MAX)
         try:
@@ -80,17 +83,18 @@ class HelperPods:
             pod = error.pod
         else:
             return ""
-        if member in self._workload.pods and any(text in describe(pod) for text in _UNSCHEDULABLE):
+        if pod["status"].get("podIP"):  # A pod's network is created only after its volumes are mounted.
+            return ""
+        obstacle = self._watcher.obstacle_of(pod)
+        if is_needed and obstacle and not _is_fault_of(volume, obstacle):
             raise Rejected(
-                f"the volume of {member} may be intact, but no pod can be scheduled to examine it: "
-                f"{describe(pod)}\nUncordon its machine, or make room there. If the volume is lost, "
+                f"the volume of {member} may be intact, but no pod can start to examine it: {obstacle}\n"
+                "Uncordon its machine, or remove that obstacle. If the volume is lost, "
                 f"set the reclaim policy of the PersistentVolume {volume} to Retain, and "
                 f"run `{self._kubectl.command} delete pvc/data-{member} pod/{member}`"
             )
-        if pod["status"].get("podIP"):  # A pod's network is created only after its volumes are mounted.
-            return ""
         self._unmountable.add(member)
-        return describe(pod)
+        return obstacle or describe(pod)
 
     def run_agent(self, member: str, call: str) -> str:
         helper = self.start(member)
@@ -254,6 +258,16 @@ class HelperPods:
     def _check_machine(self, helper: Helper) -> None:
         if problem := self._watcher.machine_problem(helper.pod):
             raise Rejected(_explain_machine(helper.pod, problem))
+
+
+def _is_fault_of(volume: str, obstacle: str) -> bool:
+    """The scheduler gives one reason for each machine, and doesn't say which machine has the volume. So a
+    single taint anywhere may be what keeps a pod from intact data."""
+    if obstacle.startswith(("MountVolume", "AttachVolume", "Multi-Attach", "Unable to attach or mount")):
+        return f'"{volume}"' in obstacle or "unmounted volumes=[data]" in obstacle
+    # What follows the first sentence is about preemption.
+    reasons = obstacle.partition(". ")[0].split(", ")
+    return all(map(_GONE.search, reasons))
 
 
 def _explain_machine(pod: Object, problem: str) -> str:

@@ -13,6 +13,7 @@ from cluster.kubernetes.workload import Workload
 POD_SECONDS_MAX = 600  # to pull an image and start a pod, or to stop one
 QUIET_SECONDS = 20  # A longer wait is explained.
 _EVICTION_EVENTS = ("Evicted", "Preempted", "TaintManagerEviction")
+_PREPARING = ("Pending", "ContainerCreating", "PodInitializing")  # Only events say what is taking so long.
 
 _Result = TypeVar("_Result")
 
@@ -50,11 +51,26 @@ class PodWatcher:
         if (disruption := _condition(pod, "DisruptionTarget")).get("status") == "True":
             return str(disruption.get("message") or disruption["reason"])
         with suppress(Denied):
-            selector = f"--field-selector=involvedObject.name={pod['metadata']['name']}"
-            for event in self.kubectl.get("event", selector):
+            for event in self._events_of(pod):
                 if event.get("reason") in _EVICTION_EVENTS:
                     return f"{event['reason']}: {event['message']}"
         return ""
+
+    def obstacle_of(self, pod: Object) -> str:
+        """Returns what keeps a pod from starting. "" means that its kubelet reports no failure, and so is
+        still at its first step, which is to wait for the volumes."""
+        if not pod["spec"].get("nodeName") or describe(pod) not in _PREPARING:
+            return describe(pod)
+        try:
+            events = self._events_of(pod)
+        except Denied as error:
+            return f"its events can't be read: {error}"
+        failures = [e for e in events if e.get("type") == "Warning" and e.get("reason") != "FailedScheduling"]
+        failures.sort(key=lambda event: event.get("lastTimestamp") or "")
+        return str(failures[-1]["message"]) if failures else ""
+
+    def _events_of(self, pod: Object) -> list[Object]:
+        return self.kubectl.get("event", f"--field-selector=involvedObject.name={pod['metadata']['name']}")
 
     def wait_until_gone(self, objects: Sequence[Object]) -> None:
         """No deletion is ever forced, so the processes of a pod that is gone have ended."""

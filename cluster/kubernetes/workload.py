@@ -95,17 +95,22 @@ class Workload:
         )
         mirrors = (each.removeprefix("--mirror=") for each in arguments if each.startswith("--mirror="))
         self.mirror: str = next(mirrors, "")  # The agent inherits variables, but not flags.
+        rolling = statefulset["spec"].get("updateStrategy", {}).get("rollingUpdate", {})
+        self._partition: int = rolling.get("partition") or 0
         self._selector: dict[str, str] = statefulset["spec"]["selector"]["matchLabels"]
         # Labels only narrow a search, because other objects may have them too. Names and owners decide.
         self.labels = {name: value for name, value in self._selector.items() if name != _COMPONENT}
 
     @property
     def has_paused_upgrade(self) -> bool:
-        rolling = self.statefulset["spec"].get("updateStrategy", {}).get("rollingUpdate", {})
         status = self.statefulset.get("status", {})
-        return bool(rolling.get("partition")) and status.get("currentRevision") != status.get(
-            "updateRevision"
-        )
+        return bool(self._partition) and status.get("currentRevision") != status.get("updateRevision")
+
+    def held_back(self, pods: dict[str, Object]) -> list[str]:
+        """Returns the members that a paused upgrade keeps on another image, or may, if their pod is gone."""
+        image = node_container(self.template)["image"]
+        paused = self.pods[: self._partition] if self.has_paused_upgrade else []
+        return [pod for pod in paused if pod not in pods or node_container(pods[pod]).get("image") != image]
 
     @staticmethod
     def check_version(pod: Object) -> None:

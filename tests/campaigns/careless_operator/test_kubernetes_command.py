@@ -19,9 +19,10 @@ from cluster.kubernetes import agent, plan
 from cluster.kubernetes.helper_pods import HelperPods
 from cluster.kubernetes.kubectl import Denied
 from cluster.kubernetes.plan import RecoveryError, Rejected, Request
+from cluster.kubernetes.pod_watcher import PodWatcher
 from cluster.kubernetes.procedure import Procedure
-from cluster.kubernetes.workload import Workload
-from tests.campaigns.careless_operator.simulation import STORE, Simulation
+from cluster.kubernetes.workload import Workload, node_container
+from tests.campaigns.careless_operator.simulation import STORE, Simulation, member_of
 from tests.chart.rendering import NAME
 from tests.model.history import Violation
 from tests.support.seeds import seeds
@@ -537,19 +538,113 @@ def test_a_restore_is_not_continued_after_the_old_cluster_has_taken_writes(lost)
     check_recovered(world)
 
 
-@pytest.mark.parametrize("reason", ["1 node(s) were unschedulable", "1 Insufficient cpu", "1 Too many pods"])
-def test_a_volume_on_a_machine_without_room_is_not_taken_for_lost(reason):
+ELSEWHERE = "1 node(s) didn't match PersistentVolume's node affinity"
+PREEMPTION = "preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
+
+
+def leave_unscheduled(world, message):
+    """No pod gets a machine if its volume is broken."""
+    start = world._start
+
+    def start_unless_broken(pod):
+        if member_of(pod) and world.disk(member_of(pod)).is_broken:
+            pod["spec"].pop("nodeName", None)
+            pod["status"]["conditions"] = [{"status": "False", "message": message}]
+        else:
+            start(pod)
+
+    world._start = start_unless_broken
+    world.settle()
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "2 node(s) were unschedulable",
+        "2 Insufficient cpu",
+        "2 node(s) had untolerated taint(s)",
+        "2 node(s) had untolerated taint {node.kubernetes.io/disk-pressure: }",
+        "2 node(s) exceed max volume count",
+        "2 node(s) had a reason that a later scheduler adds",
+        None,  # No scheduler is running.
+    ],
+)
+def test_a_volume_that_no_pod_may_reach_is_not_taken_for_lost(reason):
     world, _ = strike("quorum broken")
+    leave_unscheduled(world, reason and f"0/3 nodes are available: {ELSEWHERE}, {reason}. {PREEMPTION}")
+    rejected(world, "may be intact(?s:.*) delete pvc/")
 
-    def explain(_is_change):
-        for helper in world.helpers():
-            helper["status"]["conditions"] = [{"status": "False", "message": reason}]
 
-    world.before_request = explain
-    rejected(world, "Uncordon .* delete pvc/")
-    reason = "3 node(s) had volume node affinity conflict"
+@pytest.mark.parametrize(
+    "message",
+    [
+        f"0/1 nodes are available: {ELSEWHERE}. no new claims to deallocate, {PREEMPTION}",
+        f"0/3 nodes are available: 3 node(s) had volume node affinity conflict. {PREEMPTION}",
+        "0/3 nodes are available: 3 node(s) unavailable due to pvc(s) bound to non-existent pv(s).",
+    ],
+)
+def test_a_volume_that_no_machine_has_is_lost(message):
+    world, _ = strike("quorum broken")
+    leave_unscheduled(world, message)
     recover(world)
     check_recovered(world)
+
+
+@pytest.mark.parametrize(
+    ("messages", "is_lost"),
+    [
+        (['MountVolume.SetUp failed for volume "{}" : no such device'], True),
+        (["Unable to attach or mount volumes: unmounted volumes=[data], unattached volumes=[]"], True),
+        (['Multi-Attach error for volume "backups" Volume is already used'], False),
+        (['Multi-Attach error for volume "{}"', "Failed to create pod sandbox: no IP addresses"], False),
+    ],
+)
+def test_a_kubelet_must_blame_the_volume_itself(messages, is_lost, monkeypatch):
+    world, _ = strike("quorum broken")
+
+    def events_of(_watcher, pod):
+        volume = world.objects[f"persistentvolumeclaim/data-{member_of(pod)}"]["spec"]["volumeName"]
+        return [{"type": "Warning", "message": each.format(volume)} for each in messages]
+
+    monkeypatch.setattr(PodWatcher, "_events_of", events_of)
+    if is_lost:
+        recover(world)
+        check_recovered(world)
+    else:
+        rejected(world, "may be intact")
+
+
+def test_a_scaled_down_voter_that_no_pod_may_reach_is_not_taken_for_lost():
+    world = Simulation()
+    world.apply(replicas=1)
+    for pod in (f"{NAME}-1", f"{NAME}-2"):
+        del world.objects[f"pod/{pod}"], world.running[pod]
+        world.disk(pod).is_broken = True
+    leave_unscheduled(world, "0/1 nodes are available: 1 node(s) were unschedulable.")
+    rejected(world, "may be intact")
+
+
+@pytest.mark.parametrize(
+    ("lost", "changes_image", "stops"),
+    [
+        ((1, 2), True, True),
+        ((0,), True, True),
+        ((2,), True, False),
+        ((), True, False),
+        ((1, 2), False, False),
+    ],
+)
+def test_a_paused_upgrade_stops_only_a_plan_that_needs_the_old_release_to_join(lost, changes_image, stops):
+    world = Simulation(updateStrategy={"rollingUpdate": {"partition": 1}})
+    world.statefulset["status"] = {"currentRevision": "old", "updateRevision": "new"}
+    image = "raftkv:old" if changes_image else node_container(world.statefulset["spec"]["template"])["image"]
+    node_container(world.objects[f"pod/{NAME}-0"])["image"] = image
+    world.lose("damaged", *lost)
+    if stops:
+        rejected(world, f"paused upgrade keeps {NAME}-0 .*partition=0")
+    else:
+        recover(world)
+        check_recovered(world)
 
 
 def test_a_member_that_does_not_catch_up_points_to_the_old_data(monkeypatch):
