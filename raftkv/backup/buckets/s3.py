@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import re
 import secrets
 import threading
 import time
@@ -36,12 +35,13 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 
 import boto3
 from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError
+from botocore.exceptions import ClientError
 
 from raftkv.backup.buckets.bucket import CONCURRENCY, Register, run_concurrently
-from raftkv.backup.buckets.progress import read_stream
+from raftkv.backup.buckets.progress import Abandoned, read_stream
+from raftkv.backup.buckets.s3_url import parse_s3_url
 from raftkv.backup.buckets.timeouts import AdaptiveTimeout
-from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
+from raftkv.errors import SnapshotMissing, StoreUnavailable
 
 T = TypeVar("T")
 
@@ -61,7 +61,6 @@ EXPLANATION_LENGTH_MAX: Final = (
 )
 
 
-_URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
 # NoSuchKey is the response to If-Match on a missing object.
 _PRECONDITION_CODES: Final = frozenset({"PreconditionFailed", "NoSuchKey"})
 _PROBE: Final = "raftkv.check."  # begins the name of the object with which `prepare` tests a server
@@ -93,15 +92,7 @@ class S3Bucket:
 
     @classmethod
     def at(cls, url: str) -> Self:
-        """Raises ConfigError. The message omits the URL, which may contain a secret key."""
-        match = _URL.fullmatch(url)
-        if match is None:
-            raise ConfigError(
-                "the s3:// URL is not of the form s3://BUCKET/PREFIX, using only letters, digits, '.', '_' "
-                "and '-'. Credentials and endpoint don't belong in it: configure them as for any other AWS "
-                "tool"
-            )
-        return cls(match["bucket"], match["prefix"].strip("/"))
+        return cls(*parse_s3_url(url))
 
     @property
     def url(self) -> str:
@@ -339,7 +330,11 @@ class _Connection:
         while True:
             try:
                 result = work(self._connected(factor))
-            except (BotoCoreError, ClientError) as error:
+            except Abandoned:
+                raise
+            # botocore passes on whatever its sources of credentials raise, such as a RuntimeError if they
+            # have expired, or an OSError for a missing program.
+            except Exception as error:
                 reason, remedy, advice = handling_of(error, _code(error), _status(error))
                 if remedy is Remedy.RECONNECT:
                     with self._lock:
@@ -366,12 +361,7 @@ class _Connection:
     def _connected(self, factor: int = 1) -> Any:
         with self._lock:
             if factor not in self._clients:
-                try:
-                    self._clients[factor] = boto3.session.Session().client("s3", config=_config(factor))
-                except ValueError as error:
-                    raise StoreUnavailable(
-                        f"{self._url}: AWS_ENDPOINT_URL or endpoint_url is not a URL", reason="no_endpoint"
-                    ) from error
+                self._clients[factor] = boto3.session.Session().client("s3", config=_config(factor))
             return self._clients[factor]
 
 
@@ -393,14 +383,14 @@ def _status_of(error: StoreUnavailable) -> int:
     return _status(error.__cause__) if isinstance(error.__cause__, ClientError) else 0
 
 
-def _code(error: BotoCoreError | ClientError) -> str:
+def _code(error: Exception) -> str:
     """Returns an error code such as "NoSuchKey" or "ReadTimeoutError"."""
     if isinstance(error, ClientError):
         return str(error.response.get("Error", {}).get("Code", "no code"))
     return type(error).__name__
 
 
-def _explanation(error: BotoCoreError | ClientError) -> str:
+def _explanation(error: Exception) -> str:
     """Returns the server's own message as one printable line, or "" if it adds nothing to the code."""
     if not isinstance(error, ClientError):
         return ""
@@ -409,7 +399,7 @@ def _explanation(error: BotoCoreError | ClientError) -> str:
     return "" if "".join(words) == _code(error) else " ".join(words)
 
 
-def _status(error: BotoCoreError | ClientError) -> int:
+def _status(error: Exception) -> int:
     """Returns the HTTP status, or 0 if there was no response."""
     if isinstance(error, ClientError):
         return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
@@ -439,7 +429,7 @@ _TABLE: Final = {
     "RequestTimeout IncompleteBody BadDigest XAmzContentSHA256Mismatch 307 408": Handling(
         "error", Remedy.RETRY, "the request did not arrive intact (status {status})"
     ),
-    "HTTPClientError IncompleteReadError": Handling(
+    "HTTPClientError HTTPError IncompleteReadError": Handling(
         "timed_out",
         Remedy.RETRY_UNKNOWN_OUTCOME,
         "the server did not respond in time, or the connection broke",
@@ -450,6 +440,12 @@ _TABLE: Final = {
         "unreachable",
         Remedy.RETRY,
         "there is no connection to the server: are AWS_ENDPOINT_URL and any proxy settings correct?",
+    ),
+    # urllib3 reports a connection that a proxy closes after the request like one that was never made.
+    "ProxyConnectionError": Handling(
+        "unreachable",
+        Remedy.RETRY_UNKNOWN_OUTCOME,
+        "there is no connection to the proxy, or it broke: are the proxy settings correct?",
     ),
     "QuotaExceeded InsufficientStorage XMinioStorageFull XMinioAdminBucketQuotaExceeded 507": Handling(
         "full",
@@ -490,12 +486,14 @@ _TABLE: Final = {
         Remedy.RECONNECT,
         "the server's certificate is not trusted: set AWS_CA_BUNDLE to its CA certificate file",
     ),
-    "BotoCoreError": Handling(
+    "InvalidEndpoint": Handling("no_endpoint", Remedy.NONE, "AWS_ENDPOINT_URL or endpoint_url is not a URL"),
+    "501 ClientError": Handling("error", Remedy.NONE, "the server rejected the request with status {status}"),
+    "Exception": Handling(
         "wrong_key",
         Remedy.RECONNECT,
-        "the AWS settings are invalid: run `aws sts get-caller-identity` for details",
+        "the AWS credentials have expired or can't be obtained, or the AWS settings are invalid: run `aws "
+        "sts get-caller-identity` for details",
     ),
-    "501 Exception": Handling("error", Remedy.NONE, "the server rejected the request with status {status}"),
 }
 _BY_KEY: Final = {key: handling for keys, handling in _TABLE.items() for key in keys.split()}
 
@@ -504,6 +502,8 @@ def handling_of(error: Exception, code: str, status: int) -> Handling:
     """The most specific key decides. `status` is 0 without a response."""
     if code == "SSLError" and "EOF" in str(error):
         code = "HTTPClientError"  # The connection broke. The certificate is not at fault.
+    if code == "ValueError" and "endpoint" in str(error):  # A credential program may cause one too.
+        code = "InvalidEndpoint"
     keys = (code, str(status), f"{status // 100}xx", *(kind.__name__ for kind in type(error).__mro__))
     return next(_BY_KEY[key] for key in keys if key in _BY_KEY)
 

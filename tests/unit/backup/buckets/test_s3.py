@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from botocore.exceptions import ProxyConnectionError
 
 from raftkv.backup.buckets import s3
 from raftkv.errors import SnapshotMissing, StoreUnavailable
@@ -144,7 +145,8 @@ def test_a_swap_that_is_refused_without_a_conflict_is_an_error(client, bucket, m
 
 
 def test_an_endpoint_that_is_no_url_is_explained(bucket: s3.S3Bucket, monkeypatch) -> None:
-    monkeypatch.setattr(s3.boto3.session, "Session", lambda: Mock(**{"client.side_effect": ValueError}))
+    error = ValueError("Invalid endpoint: example")
+    monkeypatch.setattr(s3.boto3.session, "Session", lambda: Mock(**{"client.side_effect": error}))
 
     with pytest.raises(StoreUnavailable, match="is not a URL"):
         bucket.load("a")
@@ -255,3 +257,19 @@ def test_an_error_ends_with_the_servers_reason(client, bucket, status, code, mes
         bucket.create("a", b"")
 
     assert str(raised.value).endswith(ending)
+
+
+def test_a_write_whose_response_a_proxy_loses_is_no_conflict(client, bucket, monkeypatch) -> None:
+    put = client.put_object
+
+    def put_and_lose_response(**request: object) -> None:
+        put(**request)
+        client.put_object = put
+        raise ProxyConnectionError(proxy_url="http://proxy")
+
+    version = bucket.swap("register", b"1", None)
+    monkeypatch.setattr(s3, "RETRY_S", 60)
+    monkeypatch.setattr(s3, "PAUSE_S", 0)
+    client.put_object = put_and_lose_response
+
+    assert bucket.swap("register", b"2", version) == bucket.load("register").version

@@ -47,6 +47,7 @@ class FailingClient:
         (exceptions.ConnectTimeoutError(endpoint_url=URL), "timed_out", "in time", "never"),
         (exceptions.EndpointConnectionError(endpoint_url=URL), "unreachable", "AWS_ENDPOINT_URL", "always"),
         (exceptions.NoCredentialsError(), "wrong_key", "get-caller-identity", "never"),
+        (RuntimeError("the refreshed credentials are still expired"), "wrong_key", "expired", "never"),
         (refusal(403, "ExpiredToken"), "wrong_key", "expired [ExpiredToken]", "never"),
         (refusal(403, "QuotaExceeded"), "full", "--backup-window", "never"),
         (refusal(404, "NoSuchBucket"), "no_bucket", "aws s3 mb s3://backups`", "never"),
@@ -104,6 +105,29 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_can_help(
     failure = attempt(conditional=False)
     assert (failure.reason, advice in str(failure)) == (reason, True)
     assert str(failure).startswith("s3://backups/prefix: ")
+
+
+EXPIRED = (
+    '{"Version": 1, "AccessKeyId": "a", "SecretAccessKey": "hidden", "Expiration": "2001-01-01T00:00:00Z"}'
+)
+
+
+@pytest.mark.parametrize("output", [EXPIRED, EXPIRED.replace("2001", "hidden"), "hidden", "[]", None])
+def test_a_credential_program_that_fails_makes_the_store_unavailable(tmp_path, monkeypatch, output) -> None:
+    (tmp_path / "output").write_text(output or "")
+    program = f"cat {tmp_path}/output" if output else tmp_path / "missing"
+    (tmp_path / "config").write_text(f"[default]\nregion = us-east-1\ncredential_process = {program}\n")
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_CONFIG_FILE", f"{tmp_path}/config")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", f"{tmp_path}/missing")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setattr("botocore.httpsession.URLLib3Session.send", lambda *_: pytest.fail("it was sent"))
+
+    with pytest.raises(StoreUnavailable, match="credentials have expired or can't be obtained") as caught:
+        s3.S3Bucket.at("s3://backups").load("name")
+
+    assert (caught.value.reason, "hidden" in str(caught.value)) == ("wrong_key", False)
 
 
 class RestartingServer:
@@ -238,6 +262,7 @@ def test_options_of_a_rados_url_outrank_the_environment(
         ("rados://pool/a/b", "not of the form"),
         ("rados://pool?key=1&other=2", "unknown option 'key'"),
         ("s3://", "not of the form"),
+        ("s3://backups--use1-az4--x-s3/prod", "directory bucket .* not supported"),
     ],
 )
 def test_a_wrong_store_url_is_rejected_with_the_right_form(url: str, message: str) -> None:
