@@ -12,6 +12,7 @@ own entries. Keys with a lease are checked only in this way.
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -24,12 +25,19 @@ from cluster.backups.comparison import from_client_item, items_of, same_content
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store
 from cluster.local.layout import Layout
+from cluster.private_files import write_private
+from raftkv.access.secret import COST, SALT_BYTES, hashed, new_token
+from raftkv.backup.layout.ranges import COMMANDS
 from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.backup.reading.replay import StepProgress, apply_entry
 from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
+from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Command, CreateToken, RevokeToken
+from raftkv.kv.tokens import ROOT, TOKENS_MAX, Grant, Token
 from raftkv.model import Item
+from raftkv.node import startup
 from raftkv.node.restore import Restored
 from raftkv.restore.restore import NewCluster, restore_from
 from raftkv.restore.source_check import LossPolicy
@@ -37,6 +45,7 @@ from raftkv.restore.values import Destination, has_values
 from raftkv.storage.encryption import DiskKeys
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.opening import read_all
+from raftkv.storage.journal.wal import Wal
 from raftkv.storage.snapshot.store import manifest_like
 
 READY_SECONDS_MAX = 120.0
@@ -84,20 +93,24 @@ def drill(
     )
     recovered, restored = restore_from(url, target, new, report, progress)
     restored_at = time.monotonic()
+    tokens = recovered.machine.tokens
+    token = (
+        _admit(layout, restored, recovered.machine, new.keys) if tokens.enabled or tokens.has_tokens else None
+    )
     arguments = ["--encrypt-data-dir"] if keys else []
     arguments += ["--snapshots", new.store.url] if has_values(recovered.machine) else []
     with LocalCluster(
         directory,
         nodes=nodes,
         base_port=layout.base_port,
-        is_open=True,  # A backup has only the hashes of its tokens, so the drill can present none.
+        auth=token is not None,
         extra_args=arguments,
         env=_scratch_environment(keys),
     ) as cluster:
         cluster.start_all()
         cluster.wait_ready(timeout_s=READY_SECONDS_MAX)
         ready_at = time.monotonic()
-        observations = {name: _observe(cluster, name, recovered.machine) for name in cluster.names}
+        observations = {name: _observe(cluster, name, recovered.machine, token) for name in cluster.names}
         compared_at = time.monotonic()
         cluster.stop_all()
     checks = [*_check_files(recovered, restored)]
@@ -109,6 +122,26 @@ def drill(
         f"compared in {compared_at - ready_at:.1f} s"
     )
     return checks
+
+
+def _admit(layout: Layout, restored: Restored, machine: Machine, keys: DiskKeys) -> str:
+    """Returns a new administrator's token for the scratch nodes, because a backup has only the hashes of its
+    own. It is created by an entry in their journals, which leaves the restored snapshot as it is."""
+    token, salt = new_token(), secrets.token_bytes(SALT_BYTES)
+    digest = hashed(token.text.rpartition("_")[2].encode(), salt)
+    commands: list[Command] = [
+        CreateToken(Token(token.id, "drill", (Grant("admin"),), salt, digest, COST, 0))
+    ]
+    if machine.tokens.count >= TOKENS_MAX:
+        dispensable = min(machine.tokens, key=lambda each: (each.name == ROOT, each.lasts))
+        commands.insert(0, RevokeToken(dispensable.id))
+    entry = encode_entry(machine.log_time_ms, map(encode, commands), COMMANDS)
+    for directory in restored.directories:
+        with closing(Wal.open(OsDisk(directory / "journal"), keys=keys)) as wal:
+            wal.add(entry, restored.manifest.index + 1, restored.manifest.term)
+            startup.sync(wal)
+    write_private(layout.token_path, token.text.encode())
+    return token.text
 
 
 def _scratch_environment(keys: Sequence[bytes]) -> dict[str, str]:
@@ -152,11 +185,11 @@ class _Observation:
     difference: str | None  # The first difference from the backup's keys, or None if they are equal.
 
 
-def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation:
+def _observe(cluster: LocalCluster, name: str, machine: Machine, token: str | None) -> _Observation:
     status = cluster.status(name)
     if status is None:
         raise NodeFailed(f"{name} does not report its status")
-    with SyncClient((cluster.api_url(name),), timeout_s=CLIENT_SECONDS_MAX) as client:
+    with SyncClient((cluster.api_url(name),), timeout_s=CLIENT_SECONDS_MAX, token=token) as client:
         difference = _first_difference(machine, client)
     summary = _Summary(status["keys"], status["agreement"]["hash"])
     return _Observation(status["applied_index"], summary, difference)

@@ -1,4 +1,4 @@
-"""Real nodes test-restore their backup automatically and report failures."""
+"""Real nodes test-restore a backup, automatically or on command, and report failures."""
 
 from __future__ import annotations
 
@@ -6,9 +6,18 @@ from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from cluster.backups import drill
 from cluster.local import LocalCluster, find_base_port, get
+from raftkv.access.secret import COST, without_password
+from raftkv.backup.reading.recovery import Target
 from raftkv.client import SyncClient
+from raftkv.kv.operations import CreateToken, Put
+from raftkv.kv.operations.users import AddUser, GrantRole, SwitchAuth
+from raftkv.kv.tokens import ROOT, TOKENS_MAX, Grant, Token
 from tests.support.waiting import wait_until
+from tests.unit.restore.backups import Backup
 
 INTERVAL_S = 2
 
@@ -56,3 +65,29 @@ def test_follower_restores_the_backup_and_reports_corruption(tmp_path: Path) -> 
             return None
 
         assert ".00000.0" in wait_until(alarm_after_damage, "no alarm")
+
+
+@pytest.mark.parametrize(("has_auth_enabled", "tokens"), [(True, 0), (False, 1), (True, TOKENS_MAX - 1)])
+def test_the_command_drills_a_protected_backup_without_opening_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_auth_enabled: bool, tokens: int
+) -> None:
+    backup, root = Backup(tmp_path), without_password("00", ROOT, created_ms=0)
+    backup.append(Put(b"key", b"secret"))
+    for number in range(tokens):
+        backup.append(CreateToken(Token(f"1{number}", "admin", (Grant("admin"),), b"", b"", COST, 0)))
+    if has_auth_enabled:
+        for command in (AddUser(False, root), GrantRole(False, ROOT, ROOT), SwitchAuth(False, True)):
+            backup.append(command)
+    backup.publish()
+    anonymous, observe = [], drill._observe
+
+    def observe_and_read(cluster: LocalCluster, name: str, *arguments: Any) -> Any:
+        anonymous.append(get(cluster.api_url(name) + "/v1/kv/key")[0])
+        return observe(cluster, name, *arguments)
+
+    monkeypatch.setattr(drill, "_observe", observe_and_read)
+    nodes = 1 if tokens else 3
+    checks = drill.drill(backup.source.store.url, Target(), nodes, tmp_path / "drill", keys=(), report=print)
+
+    assert [check for check in checks if not check.ok] == []
+    assert anonymous == [401] * nodes
