@@ -11,6 +11,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from raftkv.backup.buckets.urls import check_url
 from raftkv.backup.layout.markers import has_copied_values, load_move, mark_copied_values
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -26,6 +27,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import MoveValues, PutReference
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import BOOTSTRAP_INDEX, Item
+from raftkv.restore.locations import new_store_url
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.loader import read_section
 from raftkv.storage.snapshot.store import Reader
@@ -38,6 +40,13 @@ class Destination:
 
     url: str
     skip_lost: bool = False
+
+    @classmethod
+    def at(cls, location: str, skip_lost: bool = False) -> Destination:
+        """Takes a user's path or URL. Raises ConfigError if it is malformed, because a restore need not open
+        the store, but the new cluster's nodes must."""
+        check_url(url := new_store_url(location))
+        return cls(url, skip_lost)
 
 
 def has_values(machine: Machine) -> bool:

@@ -50,7 +50,6 @@ from raftkv.kv.machine import Machine
 from raftkv.model import Member
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.restore import Revisions, keys_for
-from raftkv.restore.locations import new_store_url
 from raftkv.restore.restore import NewCluster, restore_from
 from raftkv.restore.source_check import LossPolicy
 from raftkv.restore.values import Destination, has_values
@@ -176,7 +175,7 @@ class _Options:
     def values(self) -> Destination:
         default = self.url if self.members else own_store(self.data_dir).as_uri()
         url = unless_none(self.snapshots)
-        return Destination(new_store_url(url) if url else default, self.skip_lost)
+        return Destination.at(url, self.skip_lost) if url else Destination(default, self.skip_lost)
 
 
 @click.command(

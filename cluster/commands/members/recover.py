@@ -57,7 +57,6 @@ from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.node.succession import forget_verdict, generate_recovered_id, load_verdict, read_verdict
 from raftkv.raft.core.quorum import majority
 from raftkv.restore import later_writes
-from raftkv.restore.locations import new_store_url
 from raftkv.restore.restore import open_store
 from raftkv.restore.survivors import count_survivors
 from raftkv.restore.values import Destination, copy_to_cluster, has_values
@@ -114,7 +113,7 @@ class _Options:
     @property
     def values(self) -> Destination:
         url = unless_none(self.snapshots)
-        return Destination(url and new_store_url(url), self.skip_lost)
+        return Destination.at(url, self.skip_lost) if url else Destination("", self.skip_lost)
 
     def has_backups(self, disk: Salvaged, *, is_copy: bool) -> bool:
         """Whether the new cluster's nodes need a backup store. A copy must not use that of the original."""

@@ -514,7 +514,7 @@ def _restore(
         new = NewCluster(
             members=layout.members(),
             directories=layout.node_dirs(),
-            store=Destination(store),
+            store=Destination.at(store),
             keys=DiskKeys(keys, encrypts=bool(encrypts and keys)),
             may_decrypt=encrypts is False,
             is_copy=is_copy,

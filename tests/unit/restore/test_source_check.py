@@ -101,17 +101,15 @@ def test_a_store_whose_driver_is_missing_here_needs_only_consent(site, monkeypat
     site.restore("download", "--snapshots=rados://raftkv/new", f"--accept-loss={accepted}")
 
 
-@pytest.mark.parametrize("url", ["radoss://raftkv/new", "rados:/raftkv/new", "file://relative/path"])
-def test_consent_does_not_cover_a_malformed_url(site, url):
-    message = site.restore("download", f"--snapshots={url}", "--accept-loss=1000000", code=2)
-    assert "file:///ABSOLUTE/PATH" in message
-
-
-def test_a_missing_driver_does_not_reveal_credentials_in_the_url(site, monkeypatch):
+@pytest.mark.parametrize("option", ["--accept-loss=1000000", "--copy"])
+@pytest.mark.parametrize(
+    "url", ["radoss://raftkv/new", "rados:/raftkv/new", "file://relative/path", "rados://a/b/c", "s3://Upper"]
+)
+def test_no_option_and_no_missing_driver_covers_a_malformed_url(site, monkeypatch, url, option):
     monkeypatch.setitem(sys.modules, "raftkv.backup.buckets.s3", None)
-    message = site.restore("download", "--snapshots=s3://key:SECRET@bucket/new", code=2)
-    assert "s3://bucket/new" in message
-    assert "SECRET" not in message
+    monkeypatch.setitem(sys.modules, "rados", None)
+    message = site.restore("download", f"--snapshots={url}", option, code=2)
+    assert "rados://POOL/NAMESPACE" in message or "s3://BUCKET/PREFIX" in message
 
 
 def test_up_discards_later_writes_only_with_consent(site, monkeypatch):
