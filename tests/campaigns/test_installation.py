@@ -92,7 +92,7 @@ def test_each_installation_works_and_keeps_its_backup_stores_in_an_upgrade(
     is_gone = 'test -z "$(command -v raftkv)"'
     follow("git clone")
     follow("python3 -m pip wheel --no-deps --wheel-dir dist .", then="ls dist/raftkv-*.whl")
-    follow("pipx install .")
+    follow("pipx install .", then="raftkv --version")
     follow("pipx uninstall", then=is_gone)
     follow("pipx install '.[s3,otel]'", then=imports("boto3, opentelemetry.sdk"))
     follow("pipx uninstall", then=is_gone)
