@@ -535,6 +535,16 @@ class NotAMember(IdentityRefused):
     """This node's disk is empty, and the cluster has no member with its name."""
 
 
+def abandoned_history(name: str, majority: list[str]) -> JournalDamaged:
+    """Returns the error for a member whose log has another history than that of the voters in `majority`."""
+    return JournalDamaged(
+        f"{name} has another history than {', '.join(majority)}, which are a majority: the cluster continued "
+        "from older copies of its data directories, so each history may have writes that the other is "
+        f"missing. To keep the cluster's data, {READMIT}. To keep this node's data instead, stop all other "
+        "members, and run `raftkv cluster recover` with this directory"
+    )
+
+
 def older_copy(name: str, last_index: int, lost_index: int) -> JournalDamaged:
     """Returns the error for a journal that lacks an entry which its member has acknowledged.
 

@@ -12,6 +12,7 @@ its result to the loop as a callback. No code here needs a lock.
     links.py               joins a cluster, admits peers and delivers their messages; stops a rejected node
     data_directory.py      opens its disk; `startup.py` reconciles the journal and the snapshot
     rollback_detection.py  notices that a member runs on an older copy of its disk
+    history_comparison.py  notices that two members have different histories
     succession.py          stops a member whose cluster was replaced by a recovered or restored one
     copies.py              keeps a test copy of a cluster from using the original's addresses
     staleness.py           how old this member's data may be

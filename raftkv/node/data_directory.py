@@ -22,7 +22,9 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raftkv.errors import READMIT, ConfigError, Fatal
+from msgspec import structs
+
+from raftkv.errors import READMIT, ConfigError, Fatal, abandoned_history
 from raftkv.model import Membership
 from raftkv.node import in_place, startup
 from raftkv.node.copies import Original, load_original
@@ -38,7 +40,7 @@ from raftkv.node.peers.identity import (
 )
 from raftkv.node.protections import ProtectionSettings
 from raftkv.node.restore import copy_snapshot
-from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
+from raftkv.node.rollback_detection import Witness, check_watermark, enforced_watermarks, load_witness
 from raftkv.node.succession import Verdict, load_verdict
 from raftkv.raft.engine_setup import InitialState
 from raftkv.storage.encryption import DiskKeys
@@ -70,7 +72,7 @@ class DataDirectory:
     opened: InitialState  # the journal, and the state machine and snapshot that the node started from
     journal: OsDisk
     reserve: Reserve
-    watermarks: dict[str, int]  # the index that each disk's log has reached (`rollback_detection.py`)
+    witness: Witness  # what the other members have said about the disks (`rollback_detection.py`)
     verdict: Verdict | None  # whether a restored cluster has replaced this one (`succession.py`)
     original: Original | None  # the cluster that this one is a copy of (`copies.py`)
     keys: DiskKeys
@@ -104,15 +106,19 @@ class DataDirectory:
             (path / RESERVE_DIRECTORY).mkdir(exist_ok=True)
             return OsDisk(path / RESERVE_DIRECTORY)
 
-        def watermarks_for(membership: Membership | None) -> dict[str, int]:
-            found = {} if membership is None else load_watermarks(path, membership.cluster)
-            return enforced_watermarks(found, stored.identity.instance, membership)
+        def witness_for(membership: Membership | None) -> Witness:
+            found = Witness("", {}) if membership is None else load_witness(path, membership.cluster)
+            marks = enforced_watermarks(found.marks, stored.identity.instance, membership)
+            return structs.replace(found, marks=marks)
 
         def check(memberships: Sequence[Membership], last_index: int) -> None:
             membership = memberships[0] if memberships else None
             in_place.check_not_running(path)
             check_same_node(path, stored, membership)
-            check_watermark(watermarks_for(membership), name, stored.identity.instance, last_index)
+            witness = witness_for(membership)
+            if witness.opposed_by:
+                raise abandoned_history(name, witness.opposed_by)
+            check_watermark(witness.marks, name, stored.identity.instance, last_index)
             if memberships:
                 # The log of a node that has just joined is older than the membership that added it.
                 latest = max(filter(None, (*memberships, stored.joined)), key=lambda each: each.version)
@@ -148,9 +154,9 @@ class DataDirectory:
             if renewed:
                 log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
             stored = reconcile(path, stored, opened.membership)
-            watermarks = watermarks_for(opened.membership)
+            witness = witness_for(opened.membership)
             on_failure.pop_all()
-        return cls(path, stored, opened, disk, reserve, watermarks, verdict, original, keys, protections)
+        return cls(path, stored, opened, disk, reserve, witness, verdict, original, keys, protections)
 
     def close(self) -> None:
         self.opened.wal.close()

@@ -127,16 +127,16 @@ class SnapshotStatus:
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """A state hash mismatch between this node and the leader."""
+    """A state hash mismatch between this node and the leader, or a majority of the voters."""
 
     index: int
     """Log index at which the hashes differed."""
     hash: str
     """State hash of this node, in hexadecimal."""
     leaders_hash: str
-    """State hash of the leader, in hexadecimal."""
+    """State hash of the leader or the majority, in hexadecimal."""
     leader: str
-    """Name of the leader."""
+    """Name of the leader, or of a member of that majority."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +152,7 @@ class AgreementStatus:
     mismatches: int = 0
     """Number of comparisons that found a mismatch."""
     divergence: Divergence | None = None
-    """Only the first mismatch is recorded. None if there has been no mismatch."""
+    """None if there has been no mismatch, or a majority has since confirmed this node's hash."""
 
 
 @dataclass(frozen=True, slots=True)

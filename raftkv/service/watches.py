@@ -27,7 +27,7 @@ from itertools import chain
 from typing import Final
 
 from raftkv.backup.tiered.resolver import Resolver
-from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
+from raftkv.errors import Compacted, InternalError, NoLeader, NotReady, RaftkvError
 from raftkv.kv.glob import Glob
 from raftkv.kv.history.history import Change, History, RunSegment, Segment
 from raftkv.kv.machine import Machine
@@ -58,7 +58,7 @@ class Watches:
 
     `soon(callback)` runs a callback in the next iteration of the loop, and `later(seconds, callback)` after a
     delay. `read_barrier(done, timeout_s)` is `Consensus.read_soon`. `progress_s` shortens the time between
-    progress messages.
+    progress messages. While there is a `Consensus.contradiction`, every watcher fails.
 
     A watcher may call `leave` or `resume` from within its `take`.
     """
@@ -71,11 +71,13 @@ class Watches:
         read_barrier: Barrier,
         resolver: Resolver | None = None,
         progress_s: float = math.inf,
+        contradiction: Callable[[], str] = str,
     ) -> None:
         self.closing = False  # set permanently by `close`
         self.count = 0  # the number of watchers in all feeds
         self._machine = machine
         self._read_barrier = read_barrier
+        self._contradiction = contradiction
         self._resolver = resolver or Resolver()
         self._fetches: set[asyncio.Task[None]] = set()  # each ends within `STALE_S`
 
@@ -183,10 +185,19 @@ class Watches:
         history.note_announced(machine.revision)
         if history.overflow:
             self._next_tick.request()
-        if self._feeds and machine.revision > before:
+        if self._feeds and not self._fail_if_contradicted() and machine.revision > before:
             self._wake_changed(history, before)
             self._serve(FIRST_WORK)
         self._gaps = history.gaps
+
+    def _fail_if_contradicted(self) -> bool:
+        if not (contradiction := self._contradiction()):
+            return False
+        self._due.clear()
+        # This is a copy, because a watcher that fails may leave immediately.
+        for watcher in [watcher for feed in self._feeds.values() for watcher in feed.watchers.states]:
+            watcher.fail(NotReady(contradiction))
+        return True
 
     def _wake_changed(self, history: History, before: int) -> None:
         """Wakes the feeds whose keys have changed after the revision `before`."""
@@ -277,6 +288,8 @@ class Watches:
 
     def _run_round(self) -> None:
         """Sends some of the progress messages that are due, and runs some of the watchers."""
+        if self._fail_if_contradicted():
+            return
         for watcher, feed in self._progress.take_due(TURN_WORK):
             revision = self.reached(feed, watcher)
             if revision is not None:

@@ -12,7 +12,7 @@ import pytest
 
 from cluster.private_files import write_private
 from raftkv.errors import READMIT
-from raftkv.node.rollback_detection import load_watermarks
+from raftkv.node.rollback_detection import load_witness
 from tests.cluster.advice import Operator, operating
 from tests.support.volumes import Volume
 from tests.support.waiting import wait_until
@@ -165,7 +165,7 @@ def test_a_node_on_an_older_copy_is_readmitted(operator: Operator, directory: Pa
     status = cluster.status("n3")
 
     def lowest_mark() -> int:
-        return min(load_watermarks(cluster.node_dir("n2"), status["cluster_id"]).values(), default=0)
+        return min(load_witness(cluster.node_dir("n2"), status["cluster_id"]).marks.values(), default=0)
 
     wait_until(lambda: lowest_mark() >= status["commit_index"], "n2 does not record how far n3 has come")
     cluster.stop("n2")

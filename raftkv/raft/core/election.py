@@ -32,6 +32,7 @@ class Election:
 
     def __init__(self, raft: MemberState) -> None:
         self._raft = raft
+        self.may_campaign = True  # False while its state is known to be wrong (`health/agreement.py`)
         # Both are None unless the member is a candidate. They are independent: after a timeout, it asks for
         # pre-votes for the next term while late votes can still win it the current one.
         self._pre_votes: set[str] | None = None  # Who would vote for it in the next term, including itself.
@@ -89,10 +90,10 @@ class Election:
         self.tick(now)
 
     def _on_timeout(self) -> None:
-        """A voter begins a pre-vote. A learner can't campaign, so it only forgets its leader."""
+        """Begins a pre-vote. A member that can't campaign, such as a learner, only forgets its leader."""
         raft = self._raft
         raft.timer.ran_out(raft.clock(), len(raft.members.voters))
-        if raft.members.is_voter:
+        if raft.members.is_voter and self.may_campaign:
             self._start_pre_vote()
         else:
             raft.step_down(raft.term)
@@ -174,7 +175,7 @@ class Election:
     def campaign(self, *, handed_over: bool = False) -> None:
         """Starts an election, after a pre-vote or because the leader hands over (thesis §3.10)."""
         raft = self._raft
-        if not raft.members.is_voter or raft.is_leader:
+        if not raft.members.is_voter or raft.is_leader or not self.may_campaign:
             return
         self._pre_votes = None
         previous_term = raft.term

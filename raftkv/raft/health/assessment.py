@@ -62,7 +62,8 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     stores_of_others: int = 0  # the highest `stores` that another member reports
     agreed_store: str = ""  # the backup store of most voters, if this node is configured with another
     failing_jobs: Sequence[tuple[str, str]] = ()  # (background job, error)
-    divergence: str = ""  # how its state differed from the leader's
+    divergence: str = ""  # how its state differed from another member's
+    is_contradicted: bool = False  # whether a majority has another state (`agreement.py`)
     # The remaining fields don't affect this node's health, and are only passed on to the other members; see
     # `records.MemberRecord`.
     data_bytes_max: int | None = None
@@ -134,7 +135,7 @@ def _defects(condition: Condition) -> Iterator[Defect]:
         failures = "; ".join(f"{job} keeps failing with {error}" for job, error in condition.failing_jobs)
         yield Defect("job_failing", f"{failures}. Fix the cause, or restart the node")
     if condition.divergence:
-        yield Defect("state_diverged", condition.divergence)
+        yield Defect("state_diverged", condition.divergence, serves=not condition.is_contradicted)
 
 
 def _store_defects(condition: Condition) -> Iterator[Defect]:

@@ -14,7 +14,7 @@ the log, and while its memory runs out. So whatever depends on another member re
 `monitor.py` keeps the records, from the leader's measurements and each member's own reports. No rule
 of Raft reads them, so a wrong record can't lose a write.
 
-A member is *dependable* if it persists entries, has caught up and is not stopping.
+A member is *dependable* if it persists entries, has caught up, and is neither stopping nor contradicted.
 """
 
 from __future__ import annotations
@@ -101,7 +101,14 @@ class MemberRecord:
     @property
     def is_dependable(self) -> bool:
         """Whether writes would continue without delay if each of them needed this member."""
-        return self.is_storing and self.behind_s is None and "stopping" not in self.unfit
+        is_leaving = "stopping" in self.unfit or self.is_contradicted
+        return self.is_storing and self.behind_s is None and not is_leaving
+
+    @property
+    def is_contradicted(self) -> bool:
+        """Whether it is out of service for its state hash. It can't lead then, and may hold up an election,
+        because it denies its vote to a shorter log."""
+        return "state_diverged" in self.unfit and bool(self.not_ready)
 
     @property
     def limits_memory(self) -> bool:
@@ -121,6 +128,8 @@ class MemberRecord:
             return f"{self.name} stores no entries: {self.stalled}"
         if self.behind_s is not None:
             return f"{self.name} has been behind its leader for {self.behind_s:.0f} s"
+        if self.is_contradicted:
+            return f"{self.name} has other data than the majority"
         return "" if self.is_dependable else f"{self.name} is stopping"
 
 

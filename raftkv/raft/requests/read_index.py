@@ -180,6 +180,13 @@ class ReadIndex:
             for respond in follower_requests:
                 respond(NO_READ_INDEX)
 
+    def reject_all(self, error: RaftkvError) -> None:
+        """Fails every read of this node that is still waiting."""
+        for reads in (self._new, *(each.reads for each in (*self._unconfirmed, *self._confirmed))):
+            rejected = reads.copy()
+            reads.clear()
+            self._finish(rejected, error)
+
     def advance(self) -> None:
         """Moves every read as far as it can go. Call it after each input of the engine."""
         if not (self._new or self._follower_requests or self._unconfirmed or self._confirmed):

@@ -39,7 +39,7 @@ class Bench(Cluster):
             connected=lambda _: True, round_trip_s=lambda _: 0.002, links=lambda: [("n9", 0.002, 7)]
         )
         node.engine, node._loop = engine, self.runner.get_loop()
-        node._links = Mock(known=known, transport=node.transport)
+        node._links = Mock(known=known, transport=node.transport, other_histories=str)
         node._disk = SimpleNamespace(opened=SimpleNamespace(wal=engine.wal))
         node.disk_space = SimpleNamespace(space_bytes=123)
         node._note_leadership()

@@ -55,7 +55,7 @@ from tests.unit.node.starting import UNREACHABLE, form, started
 from tests.unit.raft_port import Node, instance_of
 
 ALONE = UNREACHABLE[:1]
-N2 = SimpleNamespace(name="n2", instance=instance_of("n2"))  # as much of its Hello as a message needs
+N2 = SimpleNamespace(name="n2", instance=instance_of("n2"), process="")  # what a message needs of its Hello
 
 
 @pytest.fixture
@@ -254,7 +254,7 @@ async def test_a_member_hears_its_mark_when_it_is_reached_again(tmp_path: Path, 
         n1._links.transport.set_members(())
         await until(lambda: not n1._links.known.reached)
         n1._links.transport.set_members(n1._links.known.dialed)
-        await until(lambda: ("n1", marks) in n2.messages)
+        await until(lambda: marks.watermarks in [getattr(each, "watermarks", {}) for _, each in n2.messages])
 
 
 async def test_a_restart_does_not_help_an_older_copy_of_a_disk(tmp_path: Path, fatals) -> None:
@@ -320,7 +320,7 @@ async def test_a_node_that_may_have_been_replaced_hears_a_leader_but_no_candidat
     leader.halt()
     links, messages = leader._links, [Heartbeat(9, 1), PreVote(9, 9, 9), RequestVote(9, 9, 9)]
     for abstains, expected in ((True, messages[:1]), (False, messages)):
-        links.succession, links._running = Mock(abstains=abstains), Mock()
+        links.succession, links._running = Mock(abstains=abstains), MagicMock()
         for message in messages:
             links._on_message(N2, message)
         assert [call.args[-1] for call in links._running.engine.receive.call_args_list] == expected

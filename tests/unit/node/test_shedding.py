@@ -12,6 +12,7 @@ from raftkv.kv.operations import Put
 from raftkv.node.raft_node import RaftNode
 from raftkv.raft.health.assessment import Condition
 from raftkv.raft.journal_syncs import SYNC_S_MAX
+from raftkv.raft.status import Divergence
 from tests.unit.node.bench import Bench, bench
 from tests.unit.raft.bench import leader_with_lagging_follower
 from tests.unit.raft.health.bench import UNFIT, afflict
@@ -83,6 +84,14 @@ def fetching_snapshot(*, fits: bool) -> Cause:
     return cause
 
 
+def contradicted(bench: Bench) -> RaftNode:
+    node = bench.node_of(bench.second)
+    node.engine.agreement.contradict(Divergence(1_000, "aa", "bb", bench.leader.name))
+    afflict(bench.second, Condition(divergence="at index 1000", is_contradicted=True))
+    bench.wait(0.5)
+    return node
+
+
 EXPIRED = Condition(expired_api_certificates=["api.pem"])
 
 
@@ -109,6 +118,7 @@ TABLE: dict[str, tuple[Cause, str | None, bool]] = {
     "partitioned leader": (partitioned(leads=True), "leader", True),
     "partitioned, and it alone has expired": (expired_and_partitioned(alone=True), "certificate", True),
     "partitioned, and all have expired": (expired_and_partitioned(alone=False), "certificate", False),
+    "contradicted": (contradicted, "state_diverged", True),
     "hung disk": (hung_disk, "disk", True),
     "full disk": (full_disk, "disk", True),
     "no space for a snapshot": (fetching_snapshot(fits=False), "disk", True),

@@ -20,6 +20,7 @@ from raftkv.model import Member, Membership
 from raftkv.node import data_directory, startup
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.peers.identity import adopt
+from raftkv.node.rollback_detection import Witness
 from raftkv.node.salvage import read_salvaged
 from raftkv.node.startup import bootstrap, open_state, reconcile_log, sync
 from raftkv.raft.engine_setup import InitialState
@@ -315,7 +316,8 @@ def test_a_refused_start_changes_no_file(directory: Path, monkeypatch, fault: st
         case "newer release":
             add_snapshot(directory, 50, replace(MEMBERSHIP, level=PROTOCOL + 1))
         case "outdated":
-            monkeypatch.setattr(data_directory, "load_watermarks", lambda *_: {"1" * 32: 10, "2" * 32: 10})
+            witness = Witness(MEMBERSHIP.cluster, {"1" * 32: 10, "2" * 32: 10})
+            monkeypatch.setattr(data_directory, "load_witness", lambda *_: witness)
         case _:
             remove(directory, fault)
     before = files_in(directory)

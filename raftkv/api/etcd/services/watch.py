@@ -97,6 +97,8 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
         return
     deadline = deadline_in(LEADER_WAIT_S)
     while seconds_until(deadline):
+        if service.consensus.contradiction:
+            raise EtcdError(STALE_MEMBER)
         try:
             await service.read_barrier(LINEARIZABLE, deadline=deadline, owner=owner)
         except (NoLeader, NotReady, Overloaded):

@@ -29,7 +29,7 @@ ALARMS = {
     "client_url_failing": "The node is not reachable at its advertised client URL.",
     "predecessor_running": "A member of the original cluster is still running after a recovery or restore.",
     "competing_cluster": "This cluster is missing the writes of one that diverged in an automatic restore.",
-    "state_diverged": "This node's data differs from the leader's.",
+    "state_diverged": "This node's data differs from the leader's or a majority's.",
     "disk_slow": "Journal sync latency is so high that the node avoids becoming the leader.",
     "store_unreachable": "The node cannot reach the backup store.",
     "job_failing": "A background job keeps failing.",

@@ -28,6 +28,7 @@ from raftkv.service.resources import memory_limit
 NOT_READY_REASONS = (
     "stopping",
     "other_members",
+    "state_diverged",
     "leader",
     "catching_up",
     "disk",
@@ -132,7 +133,7 @@ def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
     yield _gauge("snapshot_bytes", "Size of the newest local snapshot.", status.snapshot.bytes)
     yield _gauge(
         "state_diverged",
-        "1 if the state hash has diverged from that of the leader.",
+        "1 if the state hash has diverged from that of the leader or of a majority.",
         status.agreement.divergence is not None,
     )
     yield _gauge(
@@ -157,7 +158,7 @@ def _readiness_samples(service: KVService, status: NodeStatus) -> Iterable[Sampl
         help = (
             "1 for the reason that this node is not ready: stopping, other_members (cluster not yet "
             "formed), leader (no known leader), catching_up, disk (disk stalled), certificate (certificate "
-            "expired), first_token, or leader_url (requests cannot be forwarded)."
+            "expired), state_diverged, first_token, or leader_url (requests cannot be forwarded)."
         )
         yield _gauge("not_ready", help, reason == problem, reason=reason)
 
@@ -171,6 +172,8 @@ def _readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
         return "stopping"
     if "certificate_expired" in blocking:
         return "certificate"
+    if "state_diverged" in blocking:
+        return "state_diverged"
     if not status.cluster_id:
         return "other_members"
     if status.leader is None:

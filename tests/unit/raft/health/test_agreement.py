@@ -1,18 +1,23 @@
-"""Running replicas compare their state hashes; a mismatch raises a persistent alarm."""
+"""Members compare their state hashes. One that a majority contradicts withdraws, and no other does."""
 
 from __future__ import annotations
 
 import logging
-from types import SimpleNamespace
 
 import pytest
 
+from raftkv.errors import NotReady
 from raftkv.kv.operations import Put
-from raftkv.raft.health.agreement import HASH_INTERVAL_S, Agreement
-from raftkv.raft.messages import Heartbeat, StateHash
+from raftkv.raft.health.agreement import HASH_INTERVAL_S, ROUNDS_MAX
+from raftkv.raft.health.assessment import Condition
+from raftkv.raft.health.records import quorum_of
+from raftkv.raft.messages import StateHash
 from raftkv.raft.status import Divergence
-from tests.unit.core_bench import Bench, instance_of
-from tests.unit.raft.bench import Node, Trio, leader_with_lagging_follower
+from tests.unit.core_bench import instance_of
+from tests.unit.raft.bench import Node, Trio, applied, leader_with_lagging_follower
+from tests.unit.raft.health.bench import Cluster, afflict
+
+OTHER = b"x" * 16
 
 
 def write(trio: Trio, leader: Node, count: int = 3) -> None:
@@ -22,152 +27,205 @@ def write(trio: Trio, leader: Node, count: int = 3) -> None:
         trio.wait(HASH_INTERVAL_S)
 
 
+def corrupt(node: Node) -> None:
+    machine = node.engine.machine
+    machine.apply(machine.applied_index, machine.log_time_ms, Put(b"planted", node.name.encode()))
+
+
+def contradicted(trio: Trio) -> list[Node]:
+    return [node for node in trio.nodes.values() if node.engine.agreement.contradiction]
+
+
+def alarmed(trio: Trio) -> list[Node]:
+    return [node for node in trio.nodes.values() if node.engine.agreement.divergence]
+
+
+def hear(node: Node, sender: Node, index: int, state_hash: bytes) -> None:
+    node.engine.receive(sender.name, sender.instance, StateHash(sender.engine.core.term, index, state_hash))
+
+
 def test_followers_compare_and_agree() -> None:
-    trio = Trio()
-    leader = trio.elect()
-    write(trio, leader)
-    for node in trio.nodes.values():
-        agreement = node.engine.agreement
-        assert agreement.mismatches == 0
-        assert agreement.divergence is None
-        if node is not leader:
-            assert agreement.checks >= 2
-            assert agreement.checked_index == leader.engine.core.last_applied
-            assert node.engine.machine.state_hash == leader.engine.machine.state_hash
+    cluster = Cluster()
+    write(cluster, cluster.leader)
+    assert not alarmed(cluster)
+    for node in (cluster.second, cluster.third):
+        status = node.engine.agreement.status()
+        assert (status.mismatches, status.checked_index) == (0, cluster.leader.engine.core.last_applied)
+        assert status.checks >= 2
 
 
-def test_planted_divergence_is_reported_once_and_persists(caplog: pytest.LogCaptureFixture) -> None:
-    trio = Trio()
-    leader = trio.elect()
-    write(trio, leader)
-    diverged = trio.follower_of(leader)
-    machine = diverged.engine.machine
-    machine.apply(machine.applied_index, machine.log_time_ms, Put(b"planted", b"here alone"))
-    with caplog.at_level(logging.ERROR, "raftkv.raft"):
-        write(trio, leader)
-    divergence = diverged.engine.agreement.divergence
-    assert divergence is not None
-    assert divergence.leader == leader.name
-    assert divergence.hash != divergence.leaders_hash
-    assert diverged.engine.agreement.mismatches >= 2
-    alarms = [record for record in caplog.records if record.levelno >= logging.WARNING]
-    assert [record.message.split()[0] for record in alarms] == ["state_diverged"]
-    for node in trio.nodes.values():
-        if node is not diverged:
-            assert node.engine.agreement.divergence is None
+def test_a_contradicted_follower_serves_nothing_but_still_stores(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Cluster()
+    wrong = cluster.second
+    corrupt(wrong)
+    write(cluster, cluster.leader)
+    assert contradicted(cluster) == alarmed(cluster) == [wrong]
+    errors = [record.message.split()[0] for record in caplog.records if record.levelno >= logging.ERROR]
+    assert errors == ["state_diverged"]
+    assert wrong.engine.agreement.mismatches >= 2
+    with pytest.raises(NotReady, match="raftkv member replace"):
+        wrong.read()
+    assert not wrong.engine.forwards_writes  # It would take their results from its own state.
+    cluster.cut = {cluster.third.name}
+    outcome = cluster.leader.put(b"needs its acknowledgement")
+    cluster.settle()
+    assert applied(outcome)
 
 
-def test_at_most_one_comparison_per_second() -> None:
-    trio = Trio()
-    leader = trio.elect()
-    trio.seen.clear()
-    for number in range(20):
-        leader.put(b"key/%d" % number)
-        trio.settle()
-    hashes = [message for _, to, message in trio.seen if isinstance(message, StateHash)]
-    assert len(hashes) <= 2  # one to each follower
+def test_a_contradicted_leader_hands_over_and_its_followers_are_cleared() -> None:
+    cluster = Cluster()
+    cluster.wait(2 * HASH_INTERVAL_S)
+    corrupt(cluster.leader)
+    cluster.leader.put(b"a")
+    cluster.settle()
+    assert contradicted(cluster) == alarmed(cluster) == [cluster.leader]
+    assert [node.engine.core.leading for node in (cluster.second, cluster.third)].count(True) == 1
+    assert not cluster.leader.engine.core.is_leader
 
 
-def test_hash_from_a_non_leader_or_old_term_is_ignored() -> None:
-    trio = Trio()
-    leader = trio.elect()
-    write(trio, leader)
-    follower = trio.follower_of(leader)
-    checks = follower.engine.agreement.checks
-    core = follower.engine.core
-    other = next(name for name in trio.nodes if name not in (leader.name, follower.name))
-    for peer, term in ((other, core.term), (leader.name, core.term - 1)):
-        follower.engine.receive(peer, instance_of(peer), StateHash(term, core.last_applied, b"x" * 16))
-    assert follower.engine.agreement.checks == checks
-    follower.engine.receive(leader.name, leader.instance, StateHash(core.term, core.last_applied, b"x" * 16))
-    assert follower.engine.agreement.mismatches == 1
+def test_a_read_that_waits_is_rejected_with_the_verdict() -> None:
+    cluster = Cluster()
+    cluster.cut = {cluster.second.name}
+    outcome = cluster.second.read()
+    cluster.settle()
+    for sender in (cluster.leader, cluster.third):
+        assert not outcome
+        hear(cluster.second, sender, cluster.second.engine.core.last_applied, OTHER)
+    assert [type(error) for error in outcome] == [NotReady]
+    assert not cluster.second.engine.reads.has_reads
 
 
-def test_leader_snapshot_clears_the_divergence_alarm() -> None:
+def test_a_contradicted_member_does_not_campaign_even_if_it_is_asked_to() -> None:
+    cluster = Cluster()
+    corrupt(cluster.second)
+    write(cluster, cluster.leader)
+    assert cluster.leader.engine.transfer_leadership(cluster.second.name)
+    cluster.wait(5)
+    assert cluster.elections == 0
+    cluster.cut = {cluster.leader.name}
+    cluster.wait(5)
+    assert cluster.third.engine.core.leading
+    assert cluster.second.engine.core.campaigns == 0
+
+
+@pytest.mark.parametrize("not_ready", ["", "it is contradicted"])
+def test_only_a_contradicted_member_is_no_successor_and_no_spare(not_ready: str) -> None:
+    cluster = Cluster()
+    afflict(cluster.second, Condition(divergence="at index 7", not_ready=not_ready))
+    cluster.wait(1)
+    assert quorum_of(cluster.leader.engine.health.records).tolerance == (0 if not_ready else 1)
+    assert cluster.leader.engine.transfer_leadership(cluster.second.name) == (not not_ready)
+
+
+def test_two_hashes_raise_an_alarm_until_the_third_decides() -> None:
+    cluster = Cluster()
+    cluster.cut = {cluster.third.name}
+    corrupt(cluster.leader)
+    write(cluster, cluster.leader)
+    assert (contradicted(cluster), alarmed(cluster)) == ([], [cluster.second])
+    outcome = cluster.second.read()
+    cluster.settle()
+    assert outcome == [None]
+    cluster.reconnect()
+    cluster.wait(1)  # No write is needed.
+    assert contradicted(cluster) == alarmed(cluster) == [cluster.leader]
+
+
+def test_three_different_hashes_contradict_nobody() -> None:
+    cluster = Cluster()
+    corrupt(cluster.second)
+    corrupt(cluster.third)
+    write(cluster, cluster.leader)
+    assert (contradicted(cluster), alarmed(cluster)) == ([], [cluster.second, cluster.third])
+
+
+def test_a_member_that_returns_to_an_idle_cluster_is_checked() -> None:
+    cluster = Cluster()
+    write(cluster, cluster.leader)
+    corrupt(cluster.second)
+    cluster.reconnect()
+    cluster.settle()
+    assert contradicted(cluster) == [cluster.second]
+
+
+def test_a_hash_from_another_disk_does_not_count() -> None:
+    cluster = Cluster()
+    engine = cluster.second.engine
+    hear(cluster.second, cluster.leader, engine.core.last_applied, OTHER)
+    message = StateHash(engine.core.term, engine.core.last_applied, OTHER)
+    engine.receive(cluster.third.name, instance_of("n9"), message)
+    engine.receive("n9", instance_of("n9"), message)
+    assert not contradicted(cluster)
+
+
+def test_a_verdict_from_before_a_restart_ends_only_with_a_confirmation_of_its_index() -> None:
+    cluster = Cluster()
+    agreement, core = cluster.second.engine.agreement, cluster.second.engine.core
+    agreement.contradict(Divergence(core.last_applied + 2, "00", "11", cluster.leader.name))
+    write(cluster, cluster.leader, 1)
+    assert contradicted(cluster) == [cluster.second]
+    write(cluster, cluster.leader, 1)
+    assert not alarmed(cluster)
+    assert cluster.leader.engine.transfer_leadership(cluster.second.name)
+    cluster.settle()
+    assert core.leading
+
+
+def test_a_snapshot_from_the_leader_ends_the_verdict() -> None:
     trio, leader, lagging = leader_with_lagging_follower()
     agreement = lagging.engine.agreement
-    agreement.divergence = Divergence(2, "00", "11", leader.name)
+    agreement.contradict(Divergence(1_000, "00", "11", leader.name))
     trio.cut.clear()
     trio.wait(1.0)
     assert lagging.engine.machine.keys == 40
-    assert agreement.divergence is None
+    assert not alarmed(trio)
     write(trio, leader)
     assert agreement.checks
     assert agreement.mismatches == 0
 
 
-def test_an_overtaken_hash_does_not_make_a_later_one_compare_early() -> None:
-    trio = Trio()
-    leader = trio.elect()
-    write(trio, leader)
-    engine = trio.follower_of(leader).engine
-    term, applied, own = engine.core.term, engine.core.last_applied, engine.machine.state_hash
-    engine.agreement.on_message(leader.name, StateHash(term, applied + 1, own[::-1]))
-    engine.agreement.on_message(leader.name, StateHash(term, applied, own))
-    assert engine.agreement.divergence is None
+def test_each_member_sends_at_most_one_hash_a_second_and_none_while_idle() -> None:
+    cluster = Cluster()
+    cluster.wait(HASH_INTERVAL_S)
+    cluster.seen.clear()
+    cluster.wait(3 * HASH_INTERVAL_S)
+    for number in range(20):
+        cluster.leader.put(b"key/%d" % number)
+        cluster.settle()
+    links = [(sender, to) for sender, to, message in cluster.seen if isinstance(message, StateHash)]
+    assert len(links) == len(set(links)) == 6
 
 
-class Checked(Bench):
-    """A follower of n2, which has applied `index` and whose state has the hash b"own"."""
-
-    def __init__(self, index: int) -> None:
-        super().__init__()
-        self.receive("n2", Heartbeat(1, 1))
-        self.machine = SimpleNamespace(state_hash=b"own")
-        self.agreement = Agreement(self.core, self)
-        self.core.last_applied = index
-
-    def hears(self, index: int) -> None:
-        self.agreement.on_message("n2", StateHash(1, index, b"own"))
-
-    def applies(self, index: int) -> int:
-        """Returns the number of comparisons so far."""
-        self.core.last_applied = index
-        self.agreement.entry_applied(index)
-        return self.agreement.checks
+def test_a_hash_is_compared_only_at_its_index_even_in_the_middle_of_a_batch() -> None:
+    cluster = Cluster()
+    follower, agreement = cluster.second, cluster.second.engine.agreement
+    write(cluster, cluster.leader, 1)
+    index = follower.engine.core.last_applied
+    agreement.rounds.clear()
+    for at in (index - 1, index + 2):
+        hear(follower, cluster.leader, at, OTHER)
+    assert agreement.divergence is None
+    follower.engine.applier.suspended = True
+    for number in range(3):
+        cluster.leader.put(b"%d" % number)
+        cluster.settle()
+    follower.engine.applier.suspended = False
+    follower.engine.tick()
+    assert (agreement.divergence.index, agreement.divergence.leaders_hash) == (index + 2, OTHER.hex())
 
 
-def test_a_hash_is_compared_once_and_only_at_its_index() -> None:
-    follower = Checked(5)
-    follower.hears(4)
-    assert follower.agreement.pending is None
-    follower.hears(7)
-    assert [follower.applies(index) for index in (6, 7, 7)] == [0, 1, 1]
+def test_a_member_that_lags_keeps_the_rounds_that_it_reaches_next() -> None:
+    cluster = Cluster()
+    follower = cluster.second
+    index = follower.engine.core.last_applied
+    for at in range(index + 1, index + 3 * ROUNDS_MAX):
+        hear(follower, cluster.third, at, OTHER)
+    assert len(follower.engine.agreement.rounds) == ROUNDS_MAX
+    assert index + 1 in follower.engine.agreement.rounds
 
 
-def test_a_hash_that_was_skipped_or_predates_a_snapshot_makes_way_for_the_next() -> None:
-    follower = Checked(5)
-    follower.hears(6)
-    follower.core.last_applied = 7
-    follower.hears(9)
-    assert follower.applies(9) == 1
-
-    follower.hears(10)
-    follower.agreement.state_replaced()
-    assert follower.applies(10) == 1
-
-
-def test_a_member_that_does_not_know_its_hash_raises_no_alarm() -> None:
-    follower = Checked(5)
-    follower.machine.state_hash = b""
-    follower.hears(5)
-    assert (follower.agreement.checks, follower.agreement.divergence) == (0, None)
-
-
-def test_an_idle_leader_sends_its_hash_once() -> None:
-    leader = Checked(5)
-    for _ in range(2):
-        leader.agreement.send_hash()
-        leader.clock.now += HASH_INTERVAL_S
-    assert [peer for peer, message, _ in leader.sent if isinstance(message, StateHash)] == ["n2", "n3"]
-
-
-def test_a_hash_is_compared_in_the_middle_of_a_batch() -> None:
-    trio = Trio()
-    leader = trio.elect()
-    follower, core = trio.follower_of(leader).engine, leader.engine.core
-    trio.wait(0.02)
-    follower.receive(leader.name, leader.instance, StateHash(core.term, core.last_index + 1, b"other"))
-    leader.put(b"a")
-    trio.settle()
-    assert follower.agreement.divergence.leaders_hash == b"other".hex()
+def test_a_member_that_does_not_know_its_hash_is_not_judged() -> None:
+    cluster = Cluster()
+    cluster.second.engine.machine._hashes.hash = b""
+    write(cluster, cluster.leader)
+    assert not alarmed(cluster)
