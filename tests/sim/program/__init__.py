@@ -23,6 +23,7 @@ The modules:
                       slow_operator.py; slow_mutants.py has their bugs
     recovery_world.py a recovered cluster, or a copy, beside the machines of the old one
     history_world.py  rolled-back and wiped disks (`--histories`), with the oracle of history_oracle.py
+                      history_members.py has the members that disagree in those runs, and their oracle
     retry_world.py    writes that are repeated for days, under long-lived idempotency keys (`--retries`)
     queue_world.py    producers and workers of a queue, through one fault after another (`--queues`)
     sites_world.py    priorities, a distant voter, changes of role, and rehearsals of a recovery (`--sites`)

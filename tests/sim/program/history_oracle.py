@@ -44,6 +44,7 @@ class HistoryOracle:
         self.machine = Machine()  # the committed state of the current history
         self.first_items = items_of(self.machine)  # what the current cluster started with
         self.revisions: dict[int, int] = {}  # by log index, in the current history
+        self.hashes: dict[int, bytes] = {}  # likewise
         self.frozen: dict[Place, dict[str, bytes]] = {}  # the content of each store with another history
         self.offers: list[tuple[Place, State]] = []
         self._existed_at: dict[State, float] = {}
@@ -62,6 +63,7 @@ class HistoryOracle:
     def _note_state(self) -> None:
         self._existed_at.setdefault(_state_of(self.cluster, self.machine), self._world.scheduler.now)
         self.revisions[self.machine.applied_index] = self.machine.revision
+        self.hashes[self.machine.applied_index] = self.machine.state_hash
 
     def last_index(self, place: Place) -> int:
         return StoreContents.read(_store_at(place), self.cluster).last_index if place.exists else 0
