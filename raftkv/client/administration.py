@@ -8,6 +8,7 @@ were certainly not applied.
 from __future__ import annotations
 
 import asyncio
+import base64
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Final
@@ -231,6 +232,15 @@ class Administration(Mixin):
         >>> [token["name"] for token in await client.tokens()]
         """
         return tuple((await self._get_document("/v1/tokens", timeout_s=timeout_s)).get("tokens", ()))
+
+    async def token_table(self, *, timeout_s: Duration | None = None) -> bytes:
+        """Returns all tokens, users and roles with their hashes, in the internal format that a copy of a
+        backup keeps. Requires an administrator of all keys.
+
+        >>> table = await client.token_table()
+        """
+        response = await self._requests.read("/v1/tokens", {"table": "true"}, timeout_s=timeout_s)
+        return base64.b64decode(response.json().get("table", ""))
 
     async def own_token(self, *, timeout_s: Duration | None = None) -> Json:
         """Returns the token used by this client, without its secret. `grants` includes the permissions

@@ -15,6 +15,7 @@ from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention, horizon
 from raftkv.backup.layout.damage import NO_END
 from raftkv.backup.layout.lineage import Fork
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.reading.survey import Relation
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.status import RelatedBackup, RestoreSource
 from raftkv.errors import RaftkvError
@@ -76,9 +77,10 @@ class RelatedClusters:
         if self._listed == [self._cluster] and not self._predecessors:
             self.unrelated, self.competitors = (), ()
             return True
-        survey = read_survey(self._store)
+        survey = read_survey(self._store, {self._cluster: self._source} if self._source else {})
+        branches = survey.branches(self._cluster, self._predecessors, NO_END)
+        found = {each.cluster for each in branches if each.is_automatic and each.relation != Relation.SIBLING}
         # A failed read neither raises the alarm nor clears it.
-        found = survey.competitors(self._cluster, self._source)
         before = {each.cluster for each in self.competitors}
         competitors = [
             each for each in survey.stored if each in (found if survey.facts[each].is_readable else before)
@@ -92,7 +94,7 @@ class RelatedClusters:
             )
         self.competitors = self._backups(competitors)
         if self._cluster in survey.stored:
-            forks = survey.forks(self._cluster)
+            forks = (each for each in survey.forks(self._cluster) if each is not self._source)
             self.sources = tuple(RestoreSource(each.cluster, each.index, each.as_of_ms) for each in forks)
         self.unrelated = tuple(survey.unrelated_to({self._cluster, self._copy_of, *self._predecessors}))
         self._leftovers = survey.leftovers(self._predecessors)

@@ -6,7 +6,7 @@
     anything else                                           Wait
 
 A cluster is *current* unless another has replaced it, or may have writes that it is missing
-(`Survey.candidates`). Nobody watches an automatic restore, so whatever would be a warning or a question for
+(`Survey.branches`). Nobody watches an automatic restore, so whatever would be a warning or a question for
 an operator is a reason to wait.
 
 `raftkv/restore/inspection.py` reads the facts from the stores.

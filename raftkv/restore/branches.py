@@ -9,8 +9,22 @@ from __future__ import annotations
 import shlex
 
 from raftkv.backup.reading.moments import text_of
-from raftkv.backup.reading.survey import Relation
+from raftkv.backup.reading.survey import Relation, Survey
 from raftkv.backup.reading.timeline import Timeline
+
+
+def describe_branches(survey: Survey[Timeline], cluster: str) -> str:
+    """Says why the cluster's backups may not have the latest state in their store, or returns ""."""
+    own, ancestors, found = survey.backup(cluster), survey.lineage(cluster) - {cluster}, list[str]()
+    for other, relation, _ in survey.branches(cluster, ancestors, own.last_revision, found.append, own):
+        found.append(f"cluster {other} {relation.value} (--cluster {other})")
+    if not found:
+        return ""
+    return (
+        f"the backup of cluster {cluster} may be missing writes: {'; '.join(found)}. Use the cluster that "
+        "your clients use, or omit --cluster to follow restores. Delete the backups of an abandoned one with "
+        f"`raftkv backup remove-cluster ID {own.store.options}`"
+    )
 
 
 def advice(relation: Relation, branch: Timeline, url: str) -> str:

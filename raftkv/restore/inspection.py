@@ -45,14 +45,21 @@ def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", inst
         if not clusters:
             store.check_mounted()
             return Inspection(store.options, Empty())
-        candidates = survey.candidates(clusters)
-        current = [cluster for cluster, rivals in candidates.items() if not rivals]
+        branches = {each: _branches_of(survey, each) for each in clusters if not survey.successors(each)}
+        current = [cluster for cluster, others in branches.items() if not others]
         if len(current) != 1:
-            return Inspection(
-                store.options, Competing(set(candidates).union(*candidates.values()) or clusters)
-            )
+            return Inspection(store.options, Competing(set(branches).union(*branches.values()) or clusters))
         found = _examine(store, current[0], url, open_store, mirror_url, is_mirror_empty=mirror_id is None)
         return Inspection(store.options, found)
+
+
+def _branches_of(survey: Survey[Timeline], cluster: str) -> list[str]:
+    """Raises RaftkvError if a plan that matters can't be read."""
+    for fork in survey.forks(cluster):
+        if error := survey.facts[fork.cluster].plan_error:
+            raise error
+    own, ancestors = survey.backup(cluster), survey.lineage(cluster) - {cluster}
+    return [each.cluster for each in survey.branches(cluster, ancestors, own.last_revision, own=own)]
 
 
 def _check_store(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[str]:
@@ -110,6 +117,8 @@ def _examine(
     backup, warnings = BackupHistory(store, cluster), list[str]()
     if (membership := backup.last_membership()) is None:
         return Current(cluster)
+    if backup.ambiguity:
+        return Current(cluster, possible_losses=(backup.ambiguity,))
     policy = LossPolicy(other_stores=(mirror_url,), warn=warnings.append)
     check = SourceCheck(store, url, Target(cluster=cluster), lambda _: None, is_drill=False)
     check.find_possible_losses(url, policy, open_store)

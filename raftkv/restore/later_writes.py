@@ -15,11 +15,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from itertools import permutations
+from itertools import permutations, product
 from typing import NamedTuple
 
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.reading.histories import History, precedes
+from raftkv.backup.reading.survey import Relation
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import RaftkvError, without_credentials
@@ -44,6 +46,7 @@ class OwnLog(NamedTuple):
     last: LogEnd
     committed: int  # a lower bound on its commit index
     revision: int
+    histories: Sequence[History] = ()  # if the log is a backup
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,12 +185,13 @@ def _in_store(
 ) -> Iterator[LaterWrites]:
     cluster, ancestors = disk.recovered.cluster, {each.cluster for each in disk.predecessors}
     survey = read_survey(store)
-    for other, relation in survey.branches(
+    for other, relation, _ in survey.branches(
         cluster, ancestors, disk.recovered.machine.revision, on_unreadable
     ):
-        branch = survey.backup(other)
-        advice = branch_advice(relation, branch, url)
-        yield LaterWrites(f"cluster {other}", branch.last_revision, advice, is_other_cluster=True)
+        if relation is not Relation.PREDECESSOR:  # The disk was missing its writes before the loss too.
+            branch = survey.backup(other)
+            advice = branch_advice(relation, branch, url)
+            yield LaterWrites(f"cluster {other}", branch.last_revision, advice, is_other_cluster=True)
     if cluster not in store.clusters():
         warn(f"{store.url} has no backup of this cluster to compare the disk with")
         return
@@ -202,6 +206,9 @@ def in_backup(own: OwnLog, backup: Timeline, url: str, warn: Callable[[str], Non
 
 
 def _has_later_writes(backup: Timeline, own: OwnLog, warn: Callable[[str], None]) -> bool:
+    pairs = product(own.histories, backup.histories)
+    if not all(precedes(one, other) or precedes(other, one) for one, other in pairs):
+        return True
     if log_end_of(backup) <= own.last:
         return False
     if backup.last_revision != own.revision or not _contains(backup, own):

@@ -185,12 +185,6 @@ class _Restore:
                 _check_id_is_unused(BackupStore(new_store), cluster)
             self._check_source(source)
             recovered = _read(source, self.target, self.report, self.progress, keeps_locks=keeps_locks)
-            if self.new.automatic is not None and recovered.other_history_index:
-                raise BadRequest(
-                    "the backup store has two histories of this cluster, as after a rollback of its disks. "
-                    f"Choose one with --to-index {recovered.other_history_index} or "
-                    f"--to-index {recovered.machine.applied_index}"
-                )
             _check_ports_differ_from_original(recovered, self.new)
             plan = restore_plan.make_plan(
                 records,

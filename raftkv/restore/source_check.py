@@ -47,6 +47,8 @@ class SourceCheck:
         self._survey = read_survey(source)
         self._own, self._ancestors = self._survey.backup(cluster), self._survey.lineage(cluster) - {cluster}
         self._wants_newest = target == Target(cluster=target.cluster)
+        if self._wants_newest and self._own.ambiguity:
+            raise BadRequest(self._own.ambiguity)
         self.losses: dict[str, int] = {}  # the revision that accepts each
 
     def find_possible_losses(self, new_url: str, policy: LossPolicy, open_store: OpenStore) -> None:
@@ -123,7 +125,7 @@ class SourceCheck:
             # The source is read last. While the cluster runs, its mirror or the same store under another name
             # would otherwise seem to be ahead of it.
             other, source = Timeline(store, cluster), Timeline(self._source, cluster)
-            own = OwnLog(log_end_of(source), source.last_index, source.last_revision)
+            own = OwnLog(log_end_of(source), source.last_index, source.last_revision, source.histories)
             for later in in_backup(own, other, url, warn):
                 text = f"it ends at revision {own.revision}, but {store.url} {later.advice}"
                 if self._is_drill:  # Every download and mirror of a cluster that accepts writes is behind.
@@ -137,7 +139,7 @@ class SourceCheck:
         self, store: BackupStore, url: str, on_unreadable: Callable[[str], None]
     ) -> Iterator[tuple[Timeline, str]]:
         own, survey = self._own, self._survey if store is self._source else read_survey(store)
-        for other, relation in survey.branches(
+        for other, relation, _ in survey.branches(
             own.cluster, self._ancestors, own.last_revision, on_unreadable, own
         ):
             branch = survey.backup(other)

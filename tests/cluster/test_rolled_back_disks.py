@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
-from raftkv.backup.reading.recovery import BackupHistory
+from raftkv.backup.reading.recovery import Target, recover
 from raftkv.restore.restore import open_store
 from tests.cluster.advice import operating
 from tests.support.waiting import wait_until
@@ -73,7 +73,7 @@ def test_a_download_after_a_rollback_has_the_tokens_that_its_source_knows(tmp_pa
         def download(directory: str, *flags: str, code: int = 0) -> set[str]:
             operator.run("backup", "download", "latest", tmp_path / directory, *flags, code=code)
             with open_store((tmp_path / directory).as_uri(), ()) as copies:
-                tokens = BackupHistory(copies, client.status()["cluster_id"], print).newest_tokens()
+                tokens = recover(copies, Target()).machine.tokens
             return {token.name for token in tokens} - {"bootstrap"}
 
         for name in ("kept", "revoked"):
@@ -94,6 +94,18 @@ def test_a_download_after_a_rollback_has_the_tokens_that_its_source_knows(tmp_pa
 
         assert download("through a node", code=1) == set()
         assert download("from the store", "--from", store) == {"kept", "later"}
+
+
+def test_a_download_through_a_node_has_a_token_that_is_newer_than_its_snapshot(tmp_path: Path) -> None:
+    with operating(tmp_path, auth=True) as operator, operator.client() as client:
+        client.create_token("old", [("admin", "")])
+        name = client.create_snapshot()["id"]
+        client.create_token("new", [("admin", "")])
+        client.revoke_token("old")
+        operator.run("backup", "download", name, tmp_path / "copy")
+
+    with open_store((tmp_path / "copy").as_uri(), ()) as copies:
+        assert {token.name for token in recover(copies, Target()).machine.tokens} == {"bootstrap", "new"}
 
 
 @pytest.mark.parametrize(("nodes", "order"), [(1, "together"), (3, "together"), (3, "leader last")])

@@ -10,7 +10,8 @@ entry. An alternative that an error names has itself been restored, so the advic
 (`tokens.py`). `BackupHistory.state` keeps those of the restore point.
 
 A *state* is the cluster's data at one log index, and a restore turns one into a cluster with a new id. One
-store may hold the backups of many clusters, and `survey.py` says which of them is current.
+store may hold the backups of many clusters, and `survey.py` says which of them is current. If a cluster has
+several histories (`histories.py`), the target must name one.
 """
 
 from __future__ import annotations
@@ -18,20 +19,24 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from functools import partial
+from typing import Final, Self, TypeVar
+
+import msgspec
 
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.uploads import Upload
 from raftkv.backup.reading.changes import Changes
+from raftkv.backup.reading.histories import History, Point, precedes
 from raftkv.backup.reading.moments import AmbiguousTime, NotRestorable, RestorePoint, text_of
 from raftkv.backup.reading.replay import Base, Replay, Replayer, Reporter, StepProgress
 from raftkv.backup.reading.survey import Survey
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.backup.reading.timeline import Timeline
-from raftkv.backup.reading.tokens import staleness_of, tokens_at
+from raftkv.backup.reading.tokens import Download, staleness_of, tokens_at
 from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
-from raftkv.kv.tokens import TokenTable
 from raftkv.levels import FIRST_LEVEL
 from raftkv.model import NO_PROTECTIONS, Member, Protections
 from raftkv.storage.snapshot.codec import Manifest, time_of
@@ -53,6 +58,18 @@ class Target:
     to_index: int | None = None
     tokens_index: int | None = None
 
+    @property
+    def is_point(self) -> bool:
+        return (self.to_revision, self.to_time_ms, self.to_index) != (None, None, None)
+
+    def names(self, upload: Upload) -> bool:
+        return (
+            self.snapshot == upload.snapshot
+            or self.to_index == upload.index
+            or self.to_revision == upload.revision
+            or self.to_time_ms == time_of(upload.snapshot)
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
@@ -73,9 +90,6 @@ class Recovered:
     source_members: tuple[Member, ...] = ()  # its latest members, if they are known
     source_protections: Protections = NO_PROTECTIONS  # its latest ones
     damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was skipped
-    other_history_index: int = (
-        0  # If the latest state was requested, where another history in the store ends.
-    )
 
     @property
     def last_write_ms(self) -> int:
@@ -167,8 +181,7 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
     if only_reads and len(defaults := survey.defaults(named)) == 1:
         return defaults[0]
     # Members that lost every disk may have started an empty cluster, whose backup must not head the list.
-    backups = [survey.backup(each) for each in named]
-    backups.sort(key=lambda each: (each.has_writes, each.last_time_ms, each.cluster), reverse=True)
+    backups = sorted(map(survey.backup, named), key=lambda each: not each.has_writes)
     listing = ", ".join(_describe(survey, each) for each in backups)
     raise BadRequest(
         f"{store.url} contains {len(named)} clusters: {listing}. Choose one with --cluster ID. `raftkv "
@@ -197,16 +210,8 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter, new_c
         elif original == cluster and other != new_cluster:
             report(f"note: reading cluster {cluster}. For its copy, pass --cluster {other}")
     for other in survey.successors(cluster):
-        if other == new_cluster:
-            continue
-        report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
-        with suppress(RaftkvError):
-            own_ms, other_ms = (survey.backup(each).last_time_ms for each in (cluster, other))
-            if other_ms < own_ms:
-                report(
-                    f"note: the successor's backup ends at {text_of(other_ms)}, but this cluster's continues "
-                    f"until {text_of(own_ms)}. Do not use the successor if it was abandoned or only a test"
-                )
+        if other != new_cluster:
+            report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
 
 
 class BackupHistory(Timeline):
@@ -223,26 +228,19 @@ class BackupHistory(Timeline):
         self._report = report
         self._progress = progress
         self.damage: list[str] = []  # what is wrong with each snapshot that was skipped so far
-        self._other_history_index = 0
 
     def recover(self, target: Target) -> Recovered:
         """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
-        if staleness := staleness_of(self):
+        view = self._select(target)
+        if staleness := staleness_of(view):
             self._report(f"WARNING: the newest snapshot may be stale: {staleness}")
-        recovered = self.state(target)
+        recovered = view._state(target, view._replayer())
         if recovered.snapshot is not None and (omitted := " or ".join(recovered.snapshot.omitted)):
             self._report(f"WARNING: an older raftkv command saved this backup, without any {omitted}")
-        machine, tokens_index = recovered.machine, target.tokens_index or self.last_index
-        tokens = tokens_at(
-            self,
-            tokens_index,
-            machine,
-            self._report,
-            on_damage=self._note_damage,
-            ends_inside_entry=recovered.target.to_revision is not None,
-            is_other_history=self.is_other_history(machine.epochs, machine.applied_index),
-        )
-        revoked = machine.tokens.replace(tokens)
+        machine, tokens_index = recovered.machine, target.tokens_index or view.last_index
+        is_partial = recovered.target.to_revision is not None
+        tokens = self._tokens(view, Download.of(machine), tokens_index, machine, ends_inside_entry=is_partial)
+        revoked = machine.tokens.replace(tokens.table())
         if revoked:
             self._report(f"tokens: {revoked} that were revoked since stay revoked")
         if machine.tokens.closes_cluster and not any(token.is_root for token in machine.tokens):
@@ -250,14 +248,14 @@ class BackupHistory(Timeline):
                 'tokens: the backup has no valid administrator token. See "Recover from a lost administrator '
                 'token" in docs/operate/credential-rotation.md'
             )
-        last = self.last_membership()
+        last = view.last_membership()
         return replace(
             recovered,
             target=replace(recovered.target, tokens_index=tokens_index),
             source_level=FIRST_LEVEL if last is None else last.level,
             source_members=() if last is None else last.members,
             source_protections=NO_PROTECTIONS if last is None else last.protections,
-            source_revision=self.last_revision,
+            source_revision=view.last_revision,
             damage=tuple(self.damage),
         )
 
@@ -268,11 +266,11 @@ class BackupHistory(Timeline):
         so take a view of it first. Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged or
         StoreUnavailable.
         """
-        base = None
-        if earlier is not None and earlier.target.to_revision is None:  # Otherwise it ends inside an entry.
+        base, view = None, self._select(target)
+        # With a revision it ends inside an entry, and with several histories it may belong to another.
+        if earlier is not None and earlier.target.to_revision is None and view is self:
             base = Base(earlier.machine, earlier.term, earlier.snapshot)
-        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, earlier=base)
-        return self._state(target, replayer)
+        return view._state(target, view._replayer(base))
 
     def search(self, target: Target, changes: Changes) -> Iterator[Recovered]:
         """Replays the log before the target, one snapshot interval at a time, newest first.
@@ -280,23 +278,60 @@ class BackupHistory(Timeline):
         After each interval, `changes` has its changes. Raises like `state`. After the first interval,
         NotRestorable says why older ones can't be searched.
         """
-        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, changes=changes)
-        recovered = self._state(target, replayer)
+        view = self._select(target)
+        replayer = view._replayer(changes=changes)
+        recovered = view._state(target, replayer)
         yield recovered
         while recovered.snapshot is not None:
-            recovered = self._recovered(replayer.up_to_snapshot(recovered.snapshot.index))
+            recovered = view._recovered(replayer.up_to_snapshot(recovered.snapshot.index))
             yield recovered
 
-    def newest_tokens(self, snapshot: Manifest | None = None) -> TokenTable:
-        """Returns the latest tokens in the history of a snapshot, or else of the latest state. Raises like
-        `state`."""
-        last = self.last_index
-        if snapshot is not None:
-            is_other = self.is_other_history(snapshot.epochs or (), snapshot.index)
-        else:
-            is_other = self.diverged_snapshot is not None and self.diverged_snapshot.index == last
-        return tokens_at(
-            self, last, Machine(), self._report, on_damage=self._note_damage, is_other_history=is_other
+    def newest_tokens(self, snapshot: Manifest) -> Download:
+        """Returns the latest tokens in the history of a snapshot. Raises like `state`."""
+        view = next((self.within(each) for each in self.histories if precedes(snapshot, each)), self)
+        tokens = self._tokens(view, snapshot, view.last_index, Machine())
+        return msgspec.structs.replace(tokens, time_ms=tokens.time_ms or view.last_time_ms)
+
+    def _tokens(
+        self, view: Self, state: Point, last: int, earlier: Machine, *, ends_inside_entry: bool = False
+    ) -> Download:
+        """A state from before two histories diverged belongs to both, so a revocation in either counts."""
+        read = partial(tokens_at, earlier=earlier, report=self._report, on_damage=self._note_damage)
+        tokens = read(view, last, ends_inside_entry=ends_inside_entry)
+        for other in (self.within(each) for each in self.histories if precedes(state, each)):
+            if other.catalogue != view.catalogue:
+                tokens = tokens.common_with(read(other, other.last_index))
+        return tokens
+
+    def target_of(self, history: History) -> Target:
+        """Names the latest state of one of the `histories`."""
+        if len(self.histories) == 1:
+            return Target()
+        last = history.backups[0].snapshot
+        return Target(to_index=history.index) if last is None else Target(last.snapshot)
+
+    def _select(self, target: Target) -> Self:
+        """Returns the history that has the target. Raises BadRequest if that could mean several states."""
+        if len(self.histories) < 2:
+            return self
+        if target.snapshot != LATEST:
+            self.catalogue.snapshot(target.snapshot)  # raises if there is none
+        log_end = 0 if self.newest is None else self.newest.last
+        may_be_in_log = target.is_point and (target.to_index or 0) <= log_end
+        meanings: dict[tuple[str, ...], History] = {}
+        for history in self.histories:
+            if history.has_log and target.to_index == log_end:  # The log's history has no other name.
+                return self.within(history)
+            named = tuple(each.snapshot for each in history.snapshots if target.names(each))
+            if named or (history.has_log and may_be_in_log):
+                meanings.setdefault(named, history)
+        if len(meanings) != 1:
+            raise BadRequest(self.ambiguity)
+        return self.within(*meanings.values())
+
+    def _replayer(self, earlier: Base | None = None, changes: Changes | None = None) -> Replayer:
+        return Replayer(
+            self, self._report, self._progress, on_damage=self._note_damage, earlier=earlier, changes=changes
         )
 
     def _note_damage(self, problem: str) -> None:
@@ -336,7 +371,7 @@ class BackupHistory(Timeline):
         return ""
 
     def _check_restorable(self, target: Target) -> None:
-        self._reach(target, Replayer(self, self._report, self._progress, on_damage=self._note_damage))
+        self._reach(target, self._replayer())
 
     def _confirmed(self, nearest: Sequence[RestorePoint], replayer: Replayer) -> list[RestorePoint]:
         """Returns the states that really can be restored. The log before a candidate may have a gap
@@ -415,13 +450,10 @@ class BackupHistory(Timeline):
         if self.last_index == 0:
             raise SnapshotMissing("the backup store contains no snapshot and no log of this cluster")
         replay = replayer.at_index(self.last_index)
-        self._other_history_index = replayer.skipped_index
-        if self.newest is not None and self.is_other_history(replay.machine.epochs, self.last_index):
-            self._other_history_index = self.newest.last
-        if self._other_history_index:
-            self._report(
-                "WARNING: the backup store also has another history of this cluster, as after a rollback of "
-                f"its disks. To restore that one, pass --to-index {self._other_history_index}"
+        if replayer.skipped_index:
+            raise BadRequest(
+                "the backup store has two histories of this cluster, as after a rollback of its disks. "
+                f"Choose one with --to-index {replayer.skipped_index} or --to-index {self.last_index}"
             )
         if self.end_is_unknown and self.catalogue.written_by_format > 1:  # Format 1 never records the end.
             gone = f"{self.cluster}.log is gone, so the end of the log is unknown"
@@ -435,6 +467,8 @@ class BackupHistory(Timeline):
     def _recovered(self, replay: Replay) -> Recovered:
         if replay.ends_inside_entry:
             target = Target(cluster=self.cluster, to_revision=replay.machine.revision)
+        elif replay.snapshot is not None and not replay.entries and len(self.histories) > 1:
+            target = Target(replay.snapshot.id, self.cluster)
         else:
             target = Target(cluster=self.cluster, to_index=replay.machine.applied_index)
         return Recovered(
@@ -447,7 +481,6 @@ class BackupHistory(Timeline):
             time_ms=replay.time_ms,
             target=target,
             damage=tuple(self.damage),
-            other_history_index=self._other_history_index,
         )
 
 

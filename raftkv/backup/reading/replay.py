@@ -119,7 +119,7 @@ class Replayer:
         replay = Replay(base, goal)
         obstacle = self._run(replay)
         if obstacle and replay.has_other_history and base.snapshot is not None:
-            # A rolled-back cluster has saved it into this store. An earlier one may lead through the log.
+            # It has no epochs, so only its term has shown that. An earlier one may lead through the log.
             self._on_damage(obstacle)
             self.skipped_index = max(self.skipped_index, base.snapshot.index)
             earlier = [each for each in snapshots if each.index < base.snapshot.index]

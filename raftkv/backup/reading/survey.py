@@ -5,13 +5,10 @@ A restore or a recovery creates a cluster with a new ID. Normally that is a *suc
 disks create an unrelated cluster. After one disaster, a store may therefore have several *branches* of one
 deployment's data, each with writes that the others are missing.
 
-    question                                             answer
-    Which cluster does a command read by default?        `defaults`
-    Whose writes would a restore discard?                `branches`
-    Which clusters may `--auto-restore` restore?         `candidates`
-    Is a cluster's backup stale, with nobody to notice?  `replacement`
-    Does a running cluster lack the writes of another?   `competitors`, `unrelated_to`
-    Whose backups are only taking up space?              `leftovers`
+The order of `histories.py` extends across a restore: a cluster *precedes* its successor if that has all of
+its backups (`Survey.precedes`). A reader gets the cluster that all others precede (`defaults`), or must name
+one. Related clusters that don't precede it are its `branches`. A restore discards their writes only with
+consent, a check fails on them, `--auto-restore` waits, and a running cluster raises an alarm.
 
 `survey_reader.py` reads the facts, each of them once.
 """
@@ -19,17 +16,14 @@ deployment's data, each with writes that the others are missing.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import cached_property
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from raftkv.backup.layout.lineage import Fork
+from raftkv.backup.reading.histories import History, precedes
 from raftkv.errors import RaftkvError
-
-# A cluster whose backup is this much newer than another's may have taken over from it.
-OUTLIVED_MS: Final = 24 * 3600 * 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +34,7 @@ class ClusterFacts:
     fork: Fork | None = None  # `--auto-restore` has created it from this state.
     predecessors: tuple[str, ...] = ()  # the last few, the latest first
     has_backups: bool = False
-    last_index: int = 0
+    histories: Sequence[History] = ()
     as_of_ms: int = 0  # its last heartbeat, or 0
     newest_ms: int = 0  # the time of that heartbeat or of its newest snapshot, whichever is later
     is_pinned: bool = False  # An operator has pinned one of its snapshots.
@@ -51,15 +45,12 @@ class ClusterFacts:
     def is_readable(self) -> bool:
         return not (self.error or self.plan_error)
 
-    def continues_after(self, fork: Fork) -> bool:
-        """Whether this cluster has run since another was restored from it. An idle leader adds no entries,
-        but it still sends heartbeats."""
-        return self.last_index > fork.index or self.as_of_ms > fork.as_of_ms
-
 
 class Backup(Protocol):
     """The facts that are too costly to read for every cluster. Each may raise RaftkvError."""
 
+    @property
+    def histories(self) -> Sequence[History]: ...
     @property
     def last_revision(self) -> int: ...
     @property
@@ -83,6 +74,7 @@ class Relation(Enum):
 class Branch(NamedTuple):
     cluster: str
     relation: Relation
+    is_automatic: bool = False  # `--auto-restore` has created one of the two, so nobody chose between them.
 
 
 @dataclass(frozen=True)
@@ -90,7 +82,7 @@ class Survey(Generic[_Backup]):
     """One view of a store. Damage to a cluster's backups fails only the answers that depend on them."""
 
     stored: Sequence[str]  # the clusters that the store lists
-    facts: Mapping[str, ClusterFacts]  # for those, and for every cluster that the facts name
+    facts: Mapping[str, ClusterFacts]  # It has a default for any other cluster.
     backup: Callable[[str], _Backup]
 
     @property
@@ -143,58 +135,29 @@ class Survey(Generic[_Backup]):
         return [each for each in clusters if self.facts[each].original not in clusters]
 
     def defaults(self, clusters: Sequence[str]) -> list[str]:
-        """Returns those of the clusters that a reader may mean.
-
-        It prefers an original to its copies, unless a copy has outlived it. It also leaves out each cluster
-        whose whole log an automatic restore has carried on, because no operator was there to give the new ID
-        to scheduled jobs.
-        """
+        """Returns those of the clusters that a reader may mean: no copy, and none that precedes another."""
         originals = self.without_copies(clusters)
-        matching = [each for each in clusters if each in originals or self._has_outlived(each, originals)]
-        continued = {
-            fork.cluster
-            for each in matching
-            if self.facts[each].has_backups
-            for fork in self.forks(each)
-            if self._ends_at(fork)
-        }
-        return [each for each in matching if each not in continued]
+        readable = [each for each in originals if self.facts[each].has_backups]
+        return [each for each in originals if not any(self.precedes(each, other) for other in readable)]
 
-    def _has_outlived(self, copy: str, originals: Sequence[str]) -> bool:
-        with suppress(RaftkvError):  # Damage to a copy's backups must not stop a restore of the original.
-            copy_ms = self.backup(copy).last_time_ms
-            return all(copy_ms > self.backup(each).last_time_ms + OUTLIVED_MS for each in originals)
-        return False
+    def precedes(self, cluster: str, successor: str, histories: Sequence[History] = ()) -> bool:
+        """Whether the successor is known to have everything in the cluster's backups. `histories` are the
+        successor's, if its backups are in another store.
 
-    def _ends_at(self, fork: Fork) -> bool:
-        source = self.facts[fork.cluster]
-        return not source.error and not source.continues_after(fork)
-
-    def automatic_successors(self, cluster: str) -> list[str]:
-        """Returns the successors that `--auto-restore` has created, or may have if a read fails. An operator
-        knows of any other, and may have meant it as a test."""
-        by_snapshot = self.successors(cluster)
-        return [
-            each
-            for each in self.stored
-            if ((facts := self.facts[each]).has_backups or facts.error)
-            and (self._fork_from(cluster, each) or (each in by_snapshot and (facts.fork or facts.plan_error)))
-        ]
-
-    def competitors(self, cluster: str, source: Fork | None = None) -> list[str]:
-        """Returns the clusters whose writes this one is missing because of an automatic restore: its
-        successors, and those that it was restored from if they have run since. `source` stands in for the
-        cluster's plan, which is gone if its backups were removed."""
-        forks = (self.forks(cluster) if cluster in self.facts else []) or ([source] if source else [])
-        sources = (each for each in forks if each.cluster in self.stored)
-        continued = [each.cluster for each in sources if self.facts[each.cluster].continues_after(each)]
-        return [*self.automatic_successors(cluster), *continued]
-
-    def replacement(self, cluster: str) -> str | None:
-        """Returns the latest automatic successor, if there is one. That the cluster has run since then is no
-        exception, because it is still missing the successor's writes."""
-        found = self.automatic_successors(cluster)
-        return max(found, key=lambda each: (len(self.forks(each)), self.facts[each].newest_ms), default=None)
+        A restored cluster inherits the epochs of its source, unless 0.11.0 has restored it. The plan of an
+        automatic restore also says where the source ended. An idle leader adds no entries, but its heartbeats
+        show that it has run since.
+        """
+        facts, later = self.facts[cluster], histories or self.facts[successor].histories
+        if facts.error or len(facts.histories) > 1:
+            return False
+        known = [(own, each) for own in facts.histories for each in later if each.epoch_at(own.index)]
+        if not all(precedes(own, each) for own, each in known):
+            return False
+        if fork := self._fork_from(cluster, successor):
+            return facts.as_of_ms <= fork.as_of_ms and all(own.index <= fork.index for own in facts.histories)
+        is_successor = bool(histories) or cluster in self._ancestors.get(successor, ())
+        return is_successor and any(own.epoch for own, _ in known)
 
     def _fork_from(self, source: str, cluster: str) -> Fork | None:
         return next((fork for fork in self.forks(cluster) if fork.cluster == source), None)
@@ -219,50 +182,42 @@ class Survey(Generic[_Backup]):
         cluster: str,
         ancestors: Collection[str],
         revision: int,
-        on_unreadable: Callable[[str], None],
+        on_unreadable: Callable[[str], None] = lambda _: None,
         own: Backup | None = None,
     ) -> Iterator[Branch]:
-        """Yields the branches that compete with `cluster` at `revision`. It need not be in this store.
-        Predecessors and unrelated clusters are considered only with `own`, the cluster's backup, because they
-        are compared by when their backups end."""
+        """Yields the clusters that may have writes which `cluster` lacks at `revision`. It need not be in
+        this store. Those that its operator may have given up are considered only with `own`, its backup."""
         for other in self.stored:
-            if other == cluster or (own is None and other in ancestors):
-                continue
             try:
-                backup, lineage = self.backup(other), self.lineage(other)
-                if cluster in lineage:
-                    yield Branch(other, Relation.SUCCESSOR)
-                elif own is not None and other in ancestors:
-                    if backup.last_time_ms > own.last_time_ms:
-                        yield Branch(other, Relation.PREDECESSOR)
-                elif not lineage.isdisjoint(ancestors):
-                    # A restore skips ahead to a revision that is derived from the wall clock, so an earlier,
-                    # abandoned restore has lower revisions than this cluster.
-                    if backup.last_revision > revision:
-                        yield Branch(other, Relation.SIBLING)
-                elif own is not None and backup.has_writes and backup.peer_addresses & own.peer_addresses:
-                    # Whoever restored this cluster has already preferred it to those that came before.
-                    was_rejected = bool(ancestors) and backup.last_time_ms <= own.last_time_ms
-                    if not was_rejected:
-                        yield Branch(other, Relation.SAME_ADDRESSES)
+                if other != cluster and (branch := self._branch(other, cluster, ancestors, revision, own)):
+                    yield branch
             except RaftkvError as error:
                 on_unreadable(f"cluster {other} may have later writes, but its backup can't be read: {error}")
 
-    def candidates(self, clusters: Sequence[str]) -> dict[str, set[str]]:
-        """Returns those of the clusters that nothing has replaced, each with its *rivals*: the clusters that
-        may have writes which it is missing. Raises RaftkvError if a plan that matters can't be read."""
-        return {each: set(self._rivals(each)) for each in clusters if not self.successors(each)}
-
-    def _rivals(self, cluster: str) -> Iterator[str]:
-        own, lineage = self.backup(cluster), self.lineage(cluster)
-        for branch in self.branches(cluster, lineage - {cluster}, own.last_revision, lambda _: None, own):
-            yield branch.cluster
-        # An automatic restore leaves branches behind too: a source that kept running, and its other
-        # successors. After a manual restore, the later branch prevails, because an operator has chosen it.
-        # Here nobody has, and the later one may be a staging cluster with production's settings.
-        for fork in self.forks(cluster):
-            if self.facts[fork.cluster].continues_after(fork):
-                yield fork.cluster
-            yield from set(self.successors(fork.cluster)) - lineage
-            if error := self.facts[fork.cluster].plan_error:
-                raise error
+    def _branch(
+        self, other: str, cluster: str, ancestors: Collection[str], revision: int, own: Backup | None
+    ) -> Branch | None:
+        if other in ancestors and own is None and not self._fork_from(other, cluster):
+            return None
+        facts, lineage = self.facts[other], self.lineage(other)
+        if cluster in lineage or (facts.has_backups and self._fork_from(cluster, other)):
+            return Branch(other, Relation.SUCCESSOR, bool(facts.fork or facts.plan_error))
+        sources = {fork.cluster for fork in self.forks(cluster)}
+        if other in ancestors or other in sources:
+            if self.precedes(other, cluster, () if own is None else own.histories):
+                return None
+            branch = Branch(other, Relation.PREDECESSOR, other in sources)
+        elif not lineage.isdisjoint(sources):
+            return Branch(other, Relation.SIBLING, is_automatic=True)
+        elif not lineage.isdisjoint(ancestors):
+            # A restore skips ahead to a much higher revision, so an earlier, abandoned one has lower ones.
+            return Branch(other, Relation.SIBLING) if self.backup(other).last_revision > revision else None
+        elif own and self.backup(other).has_writes and self.backup(other).peer_addresses & own.peer_addresses:
+            branch = Branch(other, Relation.SAME_ADDRESSES)
+        else:
+            return None
+        # An operator who restores a cluster gives up whatever else there is, but nothing records what that
+        # was. So times decide whether consent is needed again. They never decide which backup is read.
+        if own is not None and ancestors and not branch.is_automatic:
+            return branch if self.backup(other).last_time_ms > own.last_time_ms else None
+        return branch

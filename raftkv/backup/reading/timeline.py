@@ -12,9 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
+from copy import copy
+from functools import cache, cached_property
 from itertools import pairwise, product
-from typing import NamedTuple
+from typing import Self
+
+from msgspec.structs import replace
 
 from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout import ranges
@@ -25,6 +28,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import LogReader
 from raftkv.backup.layout.uploads import Upload
+from raftkv.backup.reading.histories import BackupEnd, History, histories_of
 from raftkv.backup.reading.moments import (
     AmbiguousTime,
     Block,
@@ -39,13 +43,8 @@ from raftkv.backup.reading.moments import (
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.operations import Command, CreateToken
-from raftkv.model import BOOTSTRAP_INDEX, Epoch, Membership, epoch_at
+from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.storage.snapshot.codec import Manifest, time_of
-
-
-class Abandoned(NamedTuple):
-    manifest: Manifest
-    superseded_by: str  # the ID of the later snapshot
 
 
 class Timeline:
@@ -112,42 +111,61 @@ class Timeline:
         log_expected = bool(self.catalogue.log) or self.catalogue.rebuilt
         return log_expected and (self.newest is None or not self.newest.stated)
 
-    def is_other_history(self, epochs: Sequence[Epoch], index: int) -> bool:
-        """Whether the state with these epochs at this index is known to have diverged from the log or,
-        without one, from an `abandoned_snapshot`."""
-        if self.newest is None:
-            abandoned = self.abandoned_snapshot
-            return abandoned is not None and _differs(abandoned.manifest, epoch_at(epochs, index), index)
-        index = min(index, self.newest.last)
-        if (epoch := epoch_at(epochs, index)) is None:
-            return False
+    @cached_property
+    def histories(self) -> list[History]:
+        """The cluster has several if it was backed up before and after a rollback of its disks."""
+        ends = [self._end_of(each) for each in self.catalogue.snapshots]
+        if (newest := self.newest) is not None:
+            ends.append(BackupEnd(newest.last, newest.range.epoch_at(newest.last), self._epoch_in_log))
+        return histories_of(ends)
+
+    def _end_of(self, upload: Upload) -> BackupEnd:
+        @cache
+        def manifest() -> Manifest | None:
+            with suppress(SnapshotDamaged, SnapshotMissing):
+                return self.snapshots.manifest(upload.snapshot)
+            return None
+
+        def epoch_at(index: int) -> str | None:
+            return None if (found := manifest()) is None else found.epoch_at(index)
+
+        return BackupEnd(upload.index, upload.epoch or epoch_at(upload.index), epoch_at, upload)
+
+    def _epoch_in_log(self, index: int) -> str | None:
+        """A log also has "" for an epoch that its leader no longer listed."""
+        assert self.newest is not None
         found = self.newest.range
         if index < found.head.first - 1:
             found = next(self.log.ranges_after(self.catalogue, index - 1, self.newest), found)
-        return index >= found.head.first - 1 and found.epoch_at(index) != epoch
+        return (found.epoch_at(index) or None) if index >= found.head.first - 1 else None
 
-    @cached_property
-    def diverged_snapshot(self) -> Upload | None:
-        """The newest snapshot, if a rolled-back cluster has saved it beside the log of another history."""
-        if (upload := self.catalogue.newest_intact) is not None:
-            with suppress(SnapshotDamaged, SnapshotMissing):
-                if self.is_other_history(self.snapshots.manifest(upload.snapshot).epochs or (), upload.index):
-                    return upload
-        return None
+    def within(self, history: History) -> Self:
+        """Returns a timeline with only the backups of this history. Its `histories` are still all of them."""
+        if len(self.histories) == 1:
+            return self
+        view = copy(self)
+        for name in ("has_writes", "peer_addresses", "all_blocks", "offered"):  # the cached properties
+            vars(view).pop(name, None)
+        view.catalogue, view.last_index = replace(self.catalogue, uploads=history.snapshots), history.index
+        if not history.has_log:
+            view.catalogue, view.newest = replace(view.catalogue, log=(), rebuilt=False), None
+        return view
 
-    @cached_property
-    def abandoned_snapshot(self) -> Abandoned | None:
-        """In a store without a log, the snapshot that is furthest in the log, if one from another history was
-        taken later. A directory of copies is in this state after a rollback of the cluster's disks."""
-        if self.newest is not None or (furthest := self.catalogue.newest_intact) is None:
-            return None
-        for later in sorted((each.snapshot for each in self.catalogue.intact), key=time_of, reverse=True):
-            if time_of(later) > time_of(furthest.snapshot):
-                with suppress(SnapshotDamaged, SnapshotMissing):
-                    manifest, other = map(self.snapshots.manifest, (furthest.snapshot, later))
-                    if _differs(manifest, other.epoch, other.index):
-                        return Abandoned(manifest, later)
-        return None
+    @property
+    def ambiguity(self) -> str:
+        """Lists the histories if there is no latest backup. Otherwise it is ""."""
+        if len(self.histories) < 2:
+            return ""
+        listing = ""
+        for history in self.histories:
+            last, view = history.backups[0].snapshot, self.within(history)
+            name = f"--to-index {history.index}" if last is None else f"--id {last.snapshot}"
+            listing += f"  {name} (revision {view.last_revision}, {text_of(view.last_time_ms)})\n"
+        return (
+            f"{self.store.url} has {len(self.histories)} histories of cluster {self.cluster}, as after a "
+            f"rollback of its disks, so no backup is the latest. They end at:\n{listing}Name the one that "
+            "has your data, and keep further backups in a new, empty location"
+        )
 
     def last_membership(self) -> Membership | None:
         """Returns the newest membership in the readable part of the store."""
@@ -369,11 +387,6 @@ class Timeline:
         before = [point for point in points if point.time_ms <= time_ms]
         after = [point for point in points if point.time_ms > time_ms]
         return before[-1:] + after[:1]
-
-
-def _differs(manifest: Manifest, epoch: str | None, index: int) -> bool:
-    """Whether the snapshot is known to have another epoch than this one at this index."""
-    return epoch is not None and index < manifest.index and manifest.epoch_at(index) not in (None, epoch)
 
 
 def has_client_writes(revision: int, has_only_first_token: Callable[[], bool]) -> bool:

@@ -4,29 +4,37 @@ A restore takes them from the end of the store, whatever its target. Otherwise, 
 valid again, and a recently created administrator token would not work. Damage after the target must not
 prevent the restore, so this reads what it can, and warns if a revocation may be missing.
 
-A downloaded snapshot has no log, and may be older than a revocation. So the stored object
-`<cluster>.download` has what was known about the tokens at the time of the download.
+A downloaded snapshot has no log, and may be older than a revocation. So each one has a `Download` beside it,
+with the tokens that its source had at the time.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import reduce
+
 import msgspec
+from msgspec.structs import replace
 
 from raftkv.backup.layout import ranges
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.uploads import Upload
+from raftkv.backup.reading.histories import precedes
 from raftkv.backup.reading.moments import text_of
 from raftkv.backup.reading.replay import OnDamage, Reporter
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
-from raftkv.kv.command import decode_entry
+from raftkv.kv.command import decode_entry, epoch_of
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import TokenCommand
 from raftkv.kv.operations.history import BeginTerm
-from raftkv.kv.tokens import TokenTable, User
+from raftkv.kv.tokens import Token, TokenTable, User
 from raftkv.levels import WITH_LASTING_TOKENS
-from raftkv.storage.snapshot.codec import time_of
+from raftkv.model import Epoch, epoch_at
+from raftkv.storage.snapshot.codec import Manifest, time_of
 from raftkv.storage.snapshot.loader import read_section
+from raftkv.storage.snapshot.store import Reader
 
 
 def tokens_at(
@@ -37,57 +45,50 @@ def tokens_at(
     *,
     on_damage: OnDamage,
     ends_inside_entry: bool = False,
-    is_other_history: bool = False,
-) -> TokenTable:
+) -> Download:
     """Returns the tokens as of log index `last`, starting from `earlier` or a later snapshot. Blocks.
 
-    With `ends_inside_entry`, `earlier` has only some of the commands of its last entry. If the store has two
-    histories, the tokens are from that of the log, unless `is_other_history`.
+    With `ends_inside_entry`, `earlier` has only some of the commands of its last entry.
     """
-    machine, index = _closest_tokens(timeline, last, earlier, on_damage, is_other_history=is_other_history)
+    machine, index = _closest_tokens(timeline, last, earlier, on_damage)
     lacks_commands = index < last or (ends_inside_entry and earlier.applied_index == last)
-    if is_other_history:
-        problem = (
-            "the log in the store has another history" if lacks_commands and timeline.catalogue.log else ""
-        )
-    else:
-        problem = _replay_tokens(timeline, machine, index, last) if lacks_commands else ""
+    problem = _replay_tokens(timeline, machine, index, last) if lacks_commands else ""
     if not problem and timeline.end_is_unknown:
         problem = f"{timeline.cluster}.log, the newest part of the log, is lost or damaged"
-    if not problem and not timeline.catalogue.log:
-        known_ms = _apply_download(timeline, machine, last)
-        problem = f"the store has no log, and knows of no revocation after {text_of(known_ms)}"
-    if problem and list(machine.tokens):
+    tokens = replace(Download.of(machine), index=last)
+    if not timeline.catalogue.log:
+        tokens = _with_downloads(timeline, tokens)
+        problem = (
+            problem or f"the store has no log, and knows of no revocation after {text_of(tokens.time_ms)}"
+        )
+    if problem and list(tokens.table()):
         report(
             f"WARNING: recently revoked tokens may be valid again, so check `raftkv token list`: {problem}"
         )
-    return machine.tokens
+    return tokens
 
 
 def _closest_tokens(
-    timeline: Timeline, last: int, earlier: Machine, on_damage: OnDamage, *, is_other_history: bool
+    timeline: Timeline, last: int, earlier: Machine, on_damage: OnDamage
 ) -> tuple[Machine, int]:
-    """Returns a machine with only the tokens of the newest readable state up to `last`, and that state's
-    index."""
+    """Returns a machine with only the tokens and epochs of the newest readable state up to `last`, and that
+    state's index."""
     machine, snapshots = Machine(), timeline.snapshots
     for upload in reversed(timeline.catalogue.snapshots):
         if not earlier.applied_index < upload.index <= last:
             continue
         try:
             manifest = snapshots.manifest(upload.snapshot)
-            if timeline.is_other_history(manifest.epochs or (), upload.index) != is_other_history:
-                continue
-            pages = read_section(snapshots, manifest, Section.TOKENS)
+            machine.tokens.replace(Download.in_snapshot(snapshots, manifest).table())
         except (SnapshotDamaged, SnapshotMissing) as error:
             timeline.unreadable.add(upload.index)
             on_damage(str(error))
             continue
-        for page in pages:
-            machine.tokens.table.extend(page.keys, page.records)
-        machine.tokens.load()
+        machine.epochs = manifest.epochs or ()
         _raise_level(machine, manifest.membership.level)
         return machine, upload.index
     machine.tokens.replace(earlier.tokens)
+    machine.epochs = earlier.epochs
     _raise_level(machine, earlier.level)
     return machine, earlier.applied_index
 
@@ -97,13 +98,21 @@ def _raise_level(machine: Machine, level: int) -> None:
     machine.open_history.raise_level(level, machine.log_time_ms)
 
 
-def _apply_download(timeline: Timeline, machine: Machine, last: int) -> int:
-    """Applies what a download knew about the tokens. Returns the Unix time up to which they are now known."""
-    download = load_download(timeline.store, timeline.cluster, last)
-    if download is None:
-        return max((time_of(upload.snapshot) for upload in timeline.catalogue.snapshots), default=0)
-    download.update(machine.tokens)
-    return download.time_ms
+def _with_downloads(timeline: Timeline, newest: Download) -> Download:
+    """Brings the tokens of the newest snapshot up to the latest download that continues its history."""
+    snapshots = timeline.catalogue.snapshots
+    downloads = (_load_download(timeline.store, each) for each in snapshots)
+    if later := [each for each in downloads if each is not None and precedes(newest, each)]:
+        return reduce(Download.merged, later)
+    if (shared := _shared_download(timeline, newest.index)) is None:
+        return replace(newest, time_ms=max((time_of(each.snapshot) for each in snapshots), default=0))
+    newest = replace(newest, time_ms=shared.time_ms)
+    if shared.valid_ids is not None:
+        return newest.only_ids(shared.valid_ids)
+    if shared.records is None:
+        return newest
+    recorded = replace(newest, records=shared.records)
+    return recorded if len(timeline.histories) == 1 else newest.common_with(recorded)
 
 
 def _replay_tokens(timeline: Timeline, machine: Machine, index: int, last: int) -> str:
@@ -119,6 +128,8 @@ def _replay_tokens(timeline: Timeline, machine: Machine, index: int, last: int) 
             for at, (_, payload) in enumerate(log_range.entries, log_range.head.first):
                 if index <= at <= last:
                     _apply_token_commands(machine, payload)
+                    if at > index and (epoch := epoch_of(payload)):
+                        machine.epochs += (Epoch(at, epoch),)
             if log_range.head.first <= reached + 1:
                 reached = max(reached, log_range.head.last)
         except ValueError as error:
@@ -139,66 +150,107 @@ def _apply_token_commands(machine: Machine, payload: bytes) -> None:
                 _raise_level(machine, command.cluster_level)
 
 
-class Download(msgspec.Struct, frozen=True, kw_only=True):
-    """The tokens at the time of a download.
+_Records = tuple[tuple[bytes, bytes], ...]
 
-    It has either `records`, the complete table of tokens, or only `valid_ids`, the ids of the tokens that
-    were still valid. A download through a node has only the ids, because the node's API lists tokens without
-    the hashes that the table needs. This object is ignored once the store has a log entry after `index`.
-    """
+
+class Download(msgspec.Struct, frozen=True, kw_only=True):
+    """A table of tokens, as of the log entry that `index` and `epochs` identify."""
+
+    index: int
+    epochs: tuple[Epoch, ...]
+    records: _Records
+    time_ms: int = 0  # the Unix time up to which it has every revocation, for messages
+    warning: str = ""  # why the snapshot beside it may be older than its time says
+
+    @classmethod
+    def of(cls, machine: Machine) -> Download:
+        return cls(index=machine.applied_index, epochs=machine.epochs, records=_records_of(machine.tokens))
+
+    @classmethod
+    def in_snapshot(cls, reader: Reader, manifest: Manifest) -> Download:
+        pages = read_section(reader, manifest, Section.TOKENS)
+        records = tuple(row for page in pages for row in zip(page.keys, page.records, strict=True))
+        return cls(index=manifest.index, epochs=manifest.epochs or (), records=records)
+
+    @property
+    def epoch(self) -> str | None:
+        return self.epoch_at(self.index)
+
+    def epoch_at(self, index: int) -> str | None:
+        return epoch_at(self.epochs, index)
+
+    def table(self) -> TokenTable:
+        tokens = TokenTable()
+        for key, record in self.records:
+            tokens.table.set(key, record)
+        tokens.load()
+        return tokens
+
+    def merged(self, other: Download) -> Download:
+        """Returns the later of the two or, if neither is, what they have in common."""
+        if precedes(self, other) == precedes(other, self):
+            return other.common_with(self)
+        return other if precedes(self, other) else self
+
+    def common_with(self, other: Download) -> Download:
+        """Revokes each token and user that `other` lacks, or has differently."""
+        theirs = other.table()
+        return self._only(
+            lambda token: theirs.get(token.id) == token, has_root=any(each.is_root for each in theirs)
+        )
+
+    def only_ids(self, ids: tuple[str, ...]) -> Download:
+        """Revokes all other tokens, but no user. A node of 0.11.0 tells nothing else about its tokens."""
+        return self._only(lambda token: token.id in ids or isinstance(token, User), has_root=bool(ids))
+
+    def _only(self, is_valid: Callable[[Token], bool], *, has_root: bool) -> Download:
+        """`has_root` says that the bootstrap token was used, even if this table is older than that."""
+        tokens = self.table()
+        for token in list(tokens):
+            if not is_valid(token):
+                tokens.revoke(token, WITH_LASTING_TOKENS)
+        if has_root and tokens.accepts_bootstrap_token:
+            tokens.note_revoked(is_root=True)
+        return replace(self, records=_records_of(tokens))
+
+
+class _SharedDownload(msgspec.Struct, frozen=True, kw_only=True):
+    """`<cluster>.download`, which served a whole directory up to 0.11.0. It names no history, and has either
+    the table or the IDs of the valid tokens. It is ignored once the store has a log entry after `index`."""
 
     time_ms: int
     index: int = 0
-    records: tuple[tuple[bytes, bytes], ...] | None = None
+    records: _Records | None = None
     valid_ids: tuple[str, ...] | None = None
-    warning: str = ""  # why the newest snapshot may be older than its time says
-
-    def update(self, tokens: TokenTable) -> None:
-        """Brings a snapshot's tokens up to the time of the download."""
-        if self.records is not None:
-            newest = TokenTable()
-            for key, record in self.records:
-                newest.table.set(key, record)
-            newest.load()
-            tokens.replace(newest)
-        elif self.valid_ids is not None:
-            for token in list(tokens):
-                # Users are in the same table, but `valid_ids` omits them.
-                if token.id not in self.valid_ids and not isinstance(token, User):
-                    tokens.revoke(token, WITH_LASTING_TOKENS)
-            if self.valid_ids and tokens.accepts_bootstrap_token:  # The snapshot is older than all of them.
-                tokens.note_revoked(is_root=True)
+    warning: str = ""
 
 
-def records_of(tokens: TokenTable) -> tuple[tuple[bytes, bytes], ...]:
+def _records_of(tokens: TokenTable) -> _Records:
     keys, records, _ = tokens.table.read(b"", None, tokens.table.count + 1)
     return tuple(zip(keys, records, strict=True))
 
 
-def load_download(store: BackupStore, cluster: str, last_index: int) -> Download | None:
-    download, _ = store.load(f"{cluster}.download", Download)
+def _load_download(store: BackupStore, upload: Upload) -> Download | None:
+    return store.load(upload.download_object, Download).document
+
+
+def _shared_download(timeline: Timeline, last_index: int) -> _SharedDownload | None:
+    download, _ = timeline.store.load(f"{timeline.cluster}.download", _SharedDownload)
     return download if download is not None and download.index >= last_index else None
 
 
 def staleness_of(timeline: Timeline) -> str:
     """Says why the newest state may lack writes from before its time, or returns ""."""
-    download = load_download(timeline.store, timeline.cluster, timeline.last_index)
-    return supersession_of(timeline) or ("" if download is None else download.warning)
+    last = timeline.last_index
+    own = [
+        _load_download(timeline.store, each) for each in timeline.catalogue.snapshots if each.index == last
+    ]
+    download = next(filter(None, reversed(own)), None) or _shared_download(timeline, last)
+    return "" if download is None else download.warning
 
 
-def supersession_of(timeline: Timeline) -> str:
-    """Says why the newest state is not from the history in use, or returns ""."""
-    if (abandoned := timeline.abandoned_snapshot) is None:
-        return ""
-    return (
-        f"snapshot {abandoned.superseded_by} was taken later, but from another history, as after a rollback "
-        f"of the cluster's disks. A restore prefers {abandoned.manifest.id} unless you pass --id. Save "
-        "further backups in a new directory"
-    )
-
-
-def save_download(store: BackupStore, cluster: str, download: Download) -> None:
-    """Call this after the snapshot is in `store`."""
-    name = f"{cluster}.download"
-    index = max(upload.index for upload in store.catalogue(cluster).snapshots)
-    store.save(name, msgspec.structs.replace(download, index=index), store.load(name, Download).version)
+def save_download(store: BackupStore, upload: Upload, download: Download) -> None:
+    """If the snapshot was downloaded before, what that download knew of revocations still counts."""
+    before, version = store.load(upload.download_object, Download)
+    merged = download if before is None else before.merged(download)
+    store.save(upload.download_object, replace(merged, warning=download.warning), version)

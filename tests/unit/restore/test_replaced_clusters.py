@@ -14,7 +14,6 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
 from raftkv.backup.reading.survey_reader import read_survey
 from raftkv.errors import StoreUnavailable
-from raftkv.kv.operations import Put
 from raftkv.node.related_clusters import RETRY_S, RelatedClusters
 from tests.unit.backup_samples import TIME_MS
 from tests.unit.cluster.commands.running import run
@@ -68,7 +67,7 @@ def test_scheduled_checks_fail_on_a_replaced_cluster_even_before_the_first_write
     backups.add(A)
     second, third = restore_automatically(backups), restore_automatically(backups)
     assert [is_stale(backups, each) for each in (A, second, third, "")] == [True, True, False, False]
-    assert f"Use --cluster {third}" in backup(backups, "verify", f"--cluster={A}").stderr
+    assert f"--cluster {third}" in backup(backups, "verify", f"--cluster={A}").stderr
     assert backup(backups, "drill", f"--cluster={A}").exit_code == 2
 
 
@@ -103,13 +102,6 @@ def test_jobs_keep_following_after_the_cluster_in_between_is_removed(backups, mo
     assert not backups.store.bucket.names(third)
 
 
-def test_an_automatic_restore_does_not_choose_between_two_histories(backups):
-    backups.add(A, log=[Put(b"a", b"1"), Put(b"b", b"2")], tail=1)
-    with patch("raftkv.backup.reading.recovery.BackupHistory.is_other_history", return_value=True):
-        assert "Choose one with --to-index 3 or" in start(backups).reason
-    assert backups.store.clusters() == [A]
-
-
 def test_a_successor_that_cannot_be_read_may_have_taken_over(backups):
     backups.add(A)
     successor = restore_automatically(backups)
@@ -127,12 +119,13 @@ def test_a_cluster_that_kept_running_is_stale_until_its_successor_is_removed(bac
     assert not is_stale(backups, A)
 
 
-def test_neither_a_manual_restore_nor_a_copy_makes_a_cluster_stale_or_raises_the_alarm(backups):
+def test_a_manual_restore_makes_a_cluster_stale_but_raises_no_alarm_and_a_copy_does_neither(backups):
     own = backups.add(A).membership
-    backups.add(B, A)
     backups.add(C, port=12)
     mark_copy(backups.store, C, A)
     assert not is_stale(backups, A)
+    backups.add(B, A)
+    assert (is_stale(backups, A), is_stale(backups, B)) == (True, False)
     related = RelatedClusters(backups.store, own, lambda: Window(DAY_S))
     related.refresh(0)
     assert (related.competitors, related.unrelated) == ((), (B,))
@@ -222,7 +215,7 @@ def test_a_restore_that_has_not_uploaded_its_snapshot_has_replaced_nothing(backu
     backups.store.change(cluster, lambda catalogue: catalogue)
     survey = read_survey(backups.store)
     assert cluster in survey.stored
-    assert (survey.automatic_successors(A), survey.is_settled) == ([], False)
+    assert (list(survey.branches(A, (), 0)), survey.is_settled) == ([], False)
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,11 @@ from __future__ import annotations
 from raftkv.api.pipeline.routes import codes
 from raftkv.api.pipeline.routes.route import Route, node_route, read_route, write_route
 from raftkv.api.wire.responses import JSON
+from raftkv.kv.operations.parameter import Parameter
+
+TABLE = Parameter(
+    "table", "boolean", "Also return the table for a copy of a backup. Requires an administrator of all keys."
+)
 
 ROUTES: tuple[Route, ...] = (
     read_route(
@@ -13,6 +18,7 @@ ROUTES: tuple[Route, ...] = (
         "List tokens, without their secrets",
         {200: "The tokens within the prefixes that the caller administers."},
         access="tokens",
+        parameters=(TABLE,),
     ),
     node_route(
         "get_own_token",

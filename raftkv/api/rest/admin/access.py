@@ -10,6 +10,7 @@ A custom role is a named list of grants. It can contain only built-in roles, so 
 from __future__ import annotations
 
 import asyncio
+import base64
 import re
 import secrets
 import time
@@ -26,12 +27,14 @@ from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, spli
 from raftkv.api.pipeline.authorization import permit
 from raftkv.api.pipeline.reads import leader_read, linearizable_read
 from raftkv.api.pipeline.request import Request, no_body, path_parameter, read_body
+from raftkv.api.pipeline.routes.access import TABLE
 from raftkv.api.pipeline.token_slots import TOKENS_RESERVED, free_expired_slots, free_identity, slots_of_team
 from raftkv.api.pipeline.writes import write
 from raftkv.api.rest.schemas import access as schemas
 from raftkv.api.wire.parsing import quoted
 from raftkv.api.wire.problems import rejection
 from raftkv.api.wire.responses import Response, json_response
+from raftkv.backup.reading.tokens import Download
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, DeleteRole, RevokeToken, SetRole
 from raftkv.kv.operations.parameter import INTEGER_MAX
@@ -246,7 +249,11 @@ async def list_tokens(request: Request) -> Response:
     await no_body(request)
     machine = await linearizable_read(request)
     visible = [_described_token(token) for token in machine.tokens if request.caller.administers(token)]
-    return json_response(200, schemas.TokenList(revision=machine.revision, tokens=visible))
+    body = schemas.TokenList(revision=machine.revision, tokens=visible)
+    if request.query.get(TABLE.name):
+        request.caller.check_cluster()  # as for a snapshot, which has the same hashes
+        body["table"] = base64.b64encode(msgspec.msgpack.encode(Download.of(machine))).decode()
+    return json_response(200, body)
 
 
 async def get_own_token(request: Request) -> Response:

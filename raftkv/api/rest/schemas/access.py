@@ -76,6 +76,9 @@ class TokenCreated(Token, AtRevision):
 
 class TokenList(AtRevision):
     tokens: list[Token]
+    table: NotRequired[
+        Annotated[Base64, doc("All tokens, users and roles with their hashes, in an internal format.")]
+    ]
 
 
 class TokenRevoked(AtRevision):

@@ -20,10 +20,10 @@ from raftkv.backup.reading.moments import Block, NotRestorable, RestorePoint, in
 from raftkv.backup.reading.recovery import BackupHistory, Target, recover, warn_if_superseded
 from raftkv.backup.reading.replay import Replayer
 from raftkv.backup.reading.timeline import Timeline
-from raftkv.backup.reading.tokens import Download, load_download, save_download
+from raftkv.backup.reading.tokens import Download, staleness_of
 from raftkv.errors import BadRequest, SnapshotDamaged, StoreUnavailable
 from raftkv.kv.machine import Machine
-from raftkv.kv.tokens import Grant, Token, TokenTable, User
+from raftkv.kv.tokens import Grant, Token, User
 from raftkv.model import Membership, Predecessor
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.restore.restore_plan import Claim, Records, RestorePlan, make_plan, read_plan
@@ -123,34 +123,32 @@ def test_an_unreadable_entry_ends_the_restore_and_is_named_in_the_warning(source
 
 
 def test_a_download_revokes_the_tokens_that_it_did_not_see_but_no_user() -> None:
-    table = TokenTable()
+    machine = Machine()
     for name, kind in {"valid": Token, "revoked": Token, "user": User}.items():
-        table.set(kind(name, name, (), b"", b"", (1, 1, 1), 0))
+        machine.tokens.set(kind(name, name, (), b"", b"", (1, 1, 1), 0))
 
-    Download(time_ms=0, valid_ids=("valid",)).update(table)
+    table = Download.of(machine).only_ids(("valid",)).table()
 
     assert [token.id for token in table] == ["user", "valid"]
 
 
 @pytest.mark.parametrize("role", ["admin", "read", None], ids=["rotated", "only a reader", "no token yet"])
 def test_a_download_never_makes_room_for_the_bootstrap_token(role: str | None) -> None:
-    table = TokenTable()
+    machine = Machine()
     if role is not None:
-        table.set(Token("old", "old", (Grant(role),), b"", b"", (1, 1, 1), 0))
+        machine.tokens.set(Token("old", "old", (Grant(role),), b"", b"", (1, 1, 1), 0))
 
-    Download(time_ms=0, valid_ids=("later",)).update(table)
+    table = Download.of(machine).only_ids(("later",)).table()
 
     assert (list(table), table.has_tokens, table.accepts_bootstrap_token) == ([], True, False)
 
 
-def test_a_download_counts_only_until_the_store_has_a_later_entry(source: Source) -> None:
+def test_the_record_of_an_older_download_counts_only_until_the_store_has_a_later_entry(source) -> None:
     source.publish(8)
-    save_download(source.store, CLUSTER, Download(time_ms=5))
-
-    assert [load_download(source.store, CLUSTER, last) for last in (8, 9)] == [
-        Download(time_ms=5, index=8),
-        None,
-    ]
+    source.store.save(f"{CLUSTER}.download", tokens._SharedDownload(time_ms=5, index=8, warning="old"), None)
+    assert staleness_of(Timeline(source.store, CLUSTER)) == "old"
+    source.publish(9)
+    assert staleness_of(Timeline(source.store, CLUSTER)) == ""
 
 
 @pytest.mark.parametrize(("end", "keys"), [(None, 2), (b"c", 1)])
@@ -291,11 +289,12 @@ def test_an_entry_without_commands_is_a_state_too(source: Source) -> None:
 def test_a_restore_warns_if_a_revocation_may_be_missing(
     monkeypatch, has_tokens, problem, end_is_unknown, log, warning
 ) -> None:
-    monkeypatch.setattr(
-        tokens, "_closest_tokens", lambda *_, **__: (Mock(tokens=["a token"] * has_tokens), 1)
-    )
+    machine = Machine()
+    if has_tokens:
+        machine.tokens.set(Token("id", "name", (), b"", b"", (1, 1, 1), 0))
+    monkeypatch.setattr(tokens, "_closest_tokens", lambda *_: (machine, 1))
     monkeypatch.setattr(tokens, "_replay_tokens", lambda *_: problem)
-    monkeypatch.setattr(tokens, "_apply_download", lambda *_: 0)
+    monkeypatch.setattr(tokens, "_with_downloads", lambda _, newest: newest)
     timeline, reports = Mock(end_is_unknown=end_is_unknown, catalogue=Mock(log=log)), []
 
     tokens.tokens_at(timeline, 8, Machine(), reports.append, on_damage=Mock())
@@ -308,9 +307,7 @@ def test_tokens_come_from_the_newest_readable_snapshot_up_to_the_index(source: S
         source.publish(index)
     source.memory.remove([source.snapshots.catalogue().snapshots[1].manifest_object])
 
-    _, index = tokens._closest_tokens(
-        Timeline(source.store, CLUSTER), 7, Machine(), on_damage := Mock(), is_other_history=False
-    )
+    _, index = tokens._closest_tokens(Timeline(source.store, CLUSTER), 7, Machine(), on_damage := Mock())
 
     assert (index, on_damage.call_count) == (4, 1)
 
@@ -375,15 +372,6 @@ def test_a_reader_learns_of_a_successor_or_a_copy(source: Source, is_copy: bool)
 
     assert [(other in line, "WARNING" in line) for line in reports[CLUSTER]] == [(True, not is_copy)]
     assert [CLUSTER in line for line in reports[other]] == [True] * is_copy
-
-
-@pytest.mark.parametrize(("index", "has_ended_earlier"), [(3, True), (8, False)])
-def test_a_reader_learns_if_the_successors_backup_ends_earlier(source, index, has_ended_earlier) -> None:
-    add_cluster(source, CLUSTER, 6)
-    add_cluster(source, "c" * 32, index, CLUSTER)
-    lines = []
-    warn_if_superseded(source.store, CLUSTER, lines.append)
-    assert ["abandoned" in line for line in lines] == [False, *[True] * has_ended_earlier]
 
 
 @pytest.mark.parametrize("relation", ["successor", "predecessor", "copy", "successor of a copy", "unrelated"])

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from cluster.commands.backups.snapshot_sources import _StoreSnapshots
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.snapshots import PublishedSnapshots
@@ -24,7 +23,7 @@ from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.epochs import RECURRENCE_S, Ancestry
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
-from raftkv.errors import StoreUnavailable
+from raftkv.errors import BadRequest, StoreUnavailable
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Put, RevokeToken
@@ -164,14 +163,16 @@ def test_a_saved_snapshot_is_not_joined_to_another_log(tmp_path: Path, is_rolled
     with pytest.raises(StoreUnavailable, match="not in this") if is_rolled_back else nullcontext():
         compare(node.store, mirror, CLUSTER, lambda: node.machine.applied_index, node.ancestry)
     PublishedSnapshots(node.store, CLUSTER).copy(saved.local, snapshot.id)
-    restored = BackupHistory(node.store, CLUSTER).state(Target())
+    restored = BackupHistory(node.store, CLUSTER).state(Target(to_index=node.machine.applied_index))
     assert restored.machine.state_hash == node.machine.state_hash
-    assert (restored.snapshot is None, "different histories" in str(restored.damage)) == (is_rolled_back,) * 2
+    assert (restored.snapshot is None, restored.damage) == (is_rolled_back, ())
 
 
 @pytest.mark.parametrize("writes", [1, 30], ids=["behind the log", "ahead of it"])
 @pytest.mark.parametrize("is_rolled_back", [False, True])
-def test_a_restore_names_the_other_history(tmp_path: Path, writes: int, is_rolled_back: bool) -> None:
+def test_a_restore_does_not_choose_between_the_log_and_a_saved_snapshot(
+    tmp_path: Path, writes: int, is_rolled_back: bool
+) -> None:
     bucket = Store("file:///store")
     node, original = (Node(tmp_path / name, bucket) for name in "ab")
     writer = original if is_rolled_back else node
@@ -182,14 +183,12 @@ def test_a_restore_names_the_other_history(tmp_path: Path, writes: int, is_rolle
     node.write(writes)
     node.save(node.store)
 
-    latest = BackupHistory(node.store, CLUSTER).state(Target())
+    backups = BackupHistory(node.store, CLUSTER)
 
-    assert bool(latest.other_history_index) == is_rolled_back
-    assert bool(_StoreSnapshots(node.store, CLUSTER).suspension()) == is_rolled_back
-    if is_rolled_back:
-        other = BackupHistory(node.store, CLUSTER).state(Target(to_index=latest.other_history_index))
-        hashes = {latest.machine.state_hash, other.machine.state_hash}
-        assert hashes == {node.machine.state_hash, original.machine.state_hash}
+    with pytest.raises(BadRequest, match="2 histories") if is_rolled_back else nullcontext():
+        backups.state(Target())
+    hashes = {backups.state(backups.target_of(each)).machine.state_hash for each in backups.histories}
+    assert hashes == {node.machine.state_hash, writer.machine.state_hash}
 
 
 @pytest.mark.parametrize("writes", [1, 30], ids=["behind the log", "ahead of it"])
@@ -213,15 +212,14 @@ def test_a_restore_takes_no_tokens_from_the_other_history(tmp_path: Path, writes
         return {each.id for each in tokens}
 
     history = BackupHistory(node.store, CLUSTER)
-    for index in (shared, original.machine.applied_index):
-        assert valid(history.recover(Target(to_index=index)).machine.tokens) == {second.id}
+    for index, expected in ((shared, set()), (original.machine.applied_index, {second.id})):
+        assert valid(history.recover(Target(to_index=index)).machine.tokens) == expected
     assert valid(history.recover(Target(snapshot=node.snapshot.id)).machine.tokens) == {first.id}
-    assert valid(history.newest_tokens(node.snapshot)) == {first.id}
-    assert valid(history.newest_tokens()) == valid(history.state(Target()).machine.tokens)
+    assert valid(history.newest_tokens(node.snapshot).table()) == {first.id}
 
 
 @pytest.mark.parametrize(("writes", "restores_later"), [(1, True), (20, True), (20, False)])
-def test_a_directory_of_copies_has_the_tokens_from_after_a_rollback(tmp_path, writes, restores_later) -> None:
+def test_each_history_in_a_directory_has_its_own_tokens(tmp_path, writes, restores_later) -> None:
     bucket, token = Store("file:///copies"), make_token(("admin", b"")).record
     node, original = (Node(tmp_path / name, bucket) for name in "ab")
     node.restart()
@@ -233,7 +231,7 @@ def test_a_directory_of_copies_has_the_tokens_from_after_a_rollback(tmp_path, wr
 
     target = Target(snapshot=(node if restores_later else original).snapshot.id)
     restored = BackupHistory(node.store, CLUSTER).recover(target)
-    assert [each.id for each in restored.machine.tokens] == [token.id]
+    assert [each.id for each in restored.machine.tokens] == [token.id] * restores_later
 
 
 def save_copy(copies: Path, writer: Node, writes: int, day: int) -> str:
@@ -272,13 +270,13 @@ def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
     save_copy(copies, original if is_rolled_back else node, 10, day=1)
     node.level = 13
     node.restart()
-    assert ("another history" in save_copy(copies, node, 1, day=2)) == is_rolled_back
+    assert ("2 histories" in save_copy(copies, node, 1, day=2)) == is_rolled_back
     suspended = tmp_path / "source-1"
     assert run("backup", "download", "latest", str(copies), f"--from={suspended}").exit_code == is_rolled_back
     assert run("snapshot", "prune", "--yes", "--keep=1", f"--from={copies}").exit_code == 0
     kept = BackupStore(DirectoryBucket(copies)).catalogue(CLUSTER).snapshots
     assert (kept[0].snapshot, len(kept)) == (node.snapshot.id, 1 + is_rolled_back)
-    assert run("backup", "verify", f"--from={copies}").exit_code == is_rolled_back
+    assert run("backup", "verify", f"--from={copies}").exit_code == 2 * is_rolled_back
 
 
 def drop_epochs(store: BackupStore) -> None:

@@ -1,0 +1,219 @@
+"""No command chooses between histories, and none stops where the epochs give an order."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from cluster.backups.latest import ScratchSnapshot
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.lineage import Fork
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.reading import tokens
+from raftkv.backup.reading.recovery import Target, recover
+from raftkv.backup.reading.replay import apply_entry
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import CreateToken, Put, RevokeToken
+from raftkv.node.restore import membership_of
+from raftkv.restore.restore_plan import record_forks
+from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.loader import load_machine
+from raftkv.storage.snapshot.store import write_snapshot
+from tests.contract.tokens import make_token
+from tests.unit.cluster.commands.running import run
+from tests.unit.restore.automatic import MEMBERS, A, source_of, start
+from tests.unit.restore.branches import Backups
+
+NEW = ("--data-dir=restored", "--member=n1=127.0.0.1:11,http://127.0.0.1:10")
+READERS = [("export",), ("verify",), ("download", "latest", "elsewhere"), ("restore", *NEW), ("drill",)]
+
+
+class Disk:
+    """A member that has just started on this state."""
+
+    _stores = itertools.count()
+
+    def __init__(self, machine: Machine | None = None, membership=None) -> None:
+        self.machine = Machine() if machine is None else machine.copy()
+        self.membership = membership or membership_of(A, MEMBERS)
+        apply_entry(self.machine, max(2, self.machine.applied_index + 1), b"\1" + os.urandom(8))
+
+    def apply(self, *commands) -> None:
+        for command in commands:
+            entry = encode_entry(self.machine.log_time_ms + 1, [encode(command)])
+            apply_entry(self.machine, self.machine.applied_index + 1, b"\0" + entry)
+
+    def save(self, directory: str, day: int = 0) -> str:
+        with closing(ScratchSnapshot(Path(), 1_700_000_000_000 + day * 86_400_000)) as scratch:
+            manifest = write_snapshot(scratch, self.machine, 1, self.membership)
+            PublishedSnapshots(store_at(directory), manifest.cluster).copy(scratch, manifest.id)
+        return manifest.id
+
+    def copy(self, value: str, writes: int = 1, *, day: int = 0, code: int = 0) -> str:
+        """Writes, and then takes a nightly copy."""
+        self.apply(*[Put(b"app", value.encode())] * writes)
+        name = self.save(source := f"source-{next(self._stores)}", day)
+        result = run("backup", "download", "latest", "nightly", f"--from={source}")
+        assert result.exit_code == code, result.output
+        return name
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_directory(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def store_at(directory: str) -> BackupStore:
+    return BackupStore(DirectoryBucket(Path(directory).absolute()))
+
+
+def backup(*arguments: str):
+    return run("backup", *arguments, "--from=nightly")
+
+
+def exported(*options: str) -> str:
+    return json.loads(backup("export", "app", *options).stdout.splitlines()[0])["value"]
+
+
+def pruned_to(keep: int) -> set[str]:
+    assert run("snapshot", "prune", "--yes", f"--keep={keep}", "--from=nightly").exit_code == 0
+    store = store_at("nightly")
+    return {each.snapshot for cluster in store.clusters() for each in store.catalogue(cluster).snapshots}
+
+
+def valid_tokens(name: str) -> set[str]:
+    return {each.id for each in recover(store_at("nightly"), Target(name)).machine.tokens}
+
+
+@pytest.mark.parametrize("live_writes", [1, 5, 9])
+def test_every_reader_lists_the_histories_and_takes_the_one_that_is_named(monkeypatch, live_writes) -> None:
+    first = Disk()
+    shared, live = first.copy("shared"), Disk(first.machine)
+    names = {"abandoned": first.copy("abandoned", 6, day=9), "live": live.copy("live", live_writes, code=1)}
+
+    for command in READERS:
+        result = backup(*command)
+        assert (result.exit_code, set(re.findall(r"--id (\S+)", result.stderr))) == (2, {*names.values()})
+    for value, name in {"shared": shared, **names}.items():
+        assert exported(f"--id={name}") == value
+    assert backup("restore", *NEW, f"--id={names['live']}").exit_code == 0
+    monkeypatch.setattr("cluster.commands.backups.maintenance.ENDED_MS", -60_000)
+    assert backup("remove-cluster", A, "--yes").exit_code == 0
+    assert not store_at("nightly").bucket.names(A)
+
+
+def test_an_index_that_two_histories_have_names_neither() -> None:
+    first = Disk()
+    first.copy("shared")
+    shared_index, live = first.machine.applied_index, Disk(first.machine)
+    first.copy("abandoned", 2)
+    live.copy("live", code=1)
+
+    assert backup("export", f"--to-index={live.machine.applied_index}").exit_code == 2
+    assert exported(f"--to-index={shared_index}") == "shared"
+
+
+def test_a_wrong_clock_changes_neither_the_latest_copy_nor_what_a_prune_keeps() -> None:
+    disk = Disk()
+    disk.copy("old", day=900)
+    latest = Disk(disk.machine).copy("new", day=1)
+
+    assert (exported(), pruned_to(1), backup("verify").exit_code) == ("new", {latest}, 0)
+    assert len(list(Path("nightly").rglob("*.download"))) == 1
+
+
+@pytest.mark.parametrize("keep", [1, 2])
+def test_a_prune_keeps_that_many_in_each_history(keep: int) -> None:
+    first = Disk()
+    first.copy("shared")
+    live = Disk(first.machine)
+    abandoned = [first.copy("abandoned", 3, day=day) for day in (1, 900, 3)]
+    later = [live.copy("live", day=day, code=1) for day in (4, 5, 6)]
+
+    assert pruned_to(keep) == {*abandoned[-keep:], *later[-keep:]}
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_a_successor_is_the_latest_until_older_disks_return(is_automatic: bool) -> None:
+    disk = Disk()
+    monday = disk.copy("monday", day=900)
+    returned = Disk(disk.machine)
+    disk.apply(*[Put(b"app", b"tuesday")] * 9)
+    disk.save("store")
+    assert run("backup", "restore", "--from=store", *NEW).exit_code == 0
+    with closing(DirectoryStore.open(next(Path("restored").rglob("snapshots")))) as local:
+        (manifest,) = local.list()
+        successor = Disk(load_machine(local, manifest.id), manifest.membership)
+    successor.copy("restored")
+    restored = successor.copy("restored")
+    if is_automatic:
+        record_forks(store_at("nightly").bucket, manifest.cluster, [Fork(A, manifest.index, 0)])
+        assert pruned_to(1) == {monday, restored}
+    assert (exported(), backup("verify").exit_code) == ("restored", 0)
+
+    returned.copy("live", day=901, code=1)
+
+    assert [backup(*command).exit_code for command in READERS[:3]] == [2] * 3
+    assert backup("verify", f"--cluster={manifest.cluster}").exit_code == 1
+    assert exported(f"--cluster={A}") == "live"
+
+
+def test_an_automatic_restore_does_not_choose_between_two_histories(tmp_path) -> None:
+    backups, first = Backups(tmp_path), Disk()
+    first.copy("shared")
+    live = Disk(first.machine)
+    first.copy("abandoned", 5)
+    live.copy("live", code=1)
+    live.save("store")
+
+    assert "2 histories" in start(backups, store="nightly").reason
+    assert source_of(start(backups)) == A
+
+
+def test_a_copy_that_is_further_in_another_history_than_the_store_needs_consent() -> None:
+    first = Disk()
+    live = Disk(first.machine)
+    first.copy("abandoned", 9)
+    live.apply(Put(b"app", b"live"))
+    live.save("store")
+
+    result = backup("restore", *NEW, "--snapshots=store")
+
+    assert (result.exit_code, "--accept-loss" in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("has_older_record", [False, True])
+def test_a_download_of_another_history_revives_no_token(has_older_record: bool) -> None:
+    first, (kept, revoked) = Disk(), (make_token(("admin", b"")).record for _ in range(2))
+    first.apply(CreateToken(kept), CreateToken(revoked))
+    shared, live = first.copy("shared"), Disk(first.machine)
+    live.apply(RevokeToken(revoked.id))
+    latest, abandoned = live.copy("live"), first.copy("abandoned", 9, code=1)
+    if has_older_record:  # as 0.11.0 leaves a directory
+        store, last = store_at("nightly"), tokens.Download.of(first.machine)
+        store.bucket.remove([name for name in store.bucket.names("") if name.endswith(".download")])
+        record = tokens._SharedDownload(time_ms=1, index=last.index, records=last.records)
+        store.save(f"{A}.download", record, None)
+
+    assert valid_tokens(latest) == valid_tokens(shared) == {kept.id}
+    assert valid_tokens(abandoned) == {kept.id, revoked.id}
+
+
+def test_a_later_download_of_an_older_snapshot_brings_the_later_tokens() -> None:
+    disk, (old, new) = Disk(), (make_token(("admin", b"")).record for _ in range(2))
+    disk.apply(CreateToken(old))
+    older, latest = disk.save("store"), disk.copy("later")
+    disk.apply(CreateToken(new), RevokeToken(old.id))
+    disk.save("store")
+
+    assert run("backup", "download", older, "nightly", "--from=store").exit_code == 0
+
+    assert valid_tokens(older) == valid_tokens(latest) == {new.id}
