@@ -180,10 +180,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has diverged from its leader"
+          summary: "{{ $labels.instance }} has diverged from other members"
           description: >-
-            The state hash of {{ $labels.instance }} does not match the leader's hash at the same log index. Preserve
-            both data directories for investigation.
+            The state hash of {{ $labels.instance }} does not match the leader's or a majority's at the same log index.
+            Preserve its data directory for investigation.
           runbook: docs/operations.md#alert-raftkvstatediverged
 
       # --- the disk --------------------------------------------------------------------------------------

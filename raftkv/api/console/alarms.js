@@ -13,7 +13,7 @@ const ALARMS = {
   competing_cluster: ['Another cluster has other writes', 'Choose which cluster’s data to keep.', 'bad'],
   state_diverged: [
     'Member data has diverged',
-    'Take the node out of service, and save a `raftkv debug bundle`.',
+    'Save a `raftkv debug bundle`, and replace the node if it is not ready.',
     'bad',
   ],
   disk_slow: ['A disk is slow', 'Measure it with `raftkv doctor --data-dir DIR`, and look for other writers.'],
