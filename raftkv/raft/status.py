@@ -152,7 +152,7 @@ class AgreementStatus:
     mismatches: int = 0
     """Number of comparisons that found a mismatch."""
     divergence: Divergence | None = None
-    """None if there has been no mismatch, or a majority has since confirmed this node's hash."""
+    """None if there has been no mismatch, or a majority and the leader have since agreed with this node."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -92,7 +92,7 @@ def test_a_contradicted_member_serves_nothing_until_it_is_replaced(tmp_path: Pat
         assert b'raftkv_not_ready{reason="state_diverged"} 1' in cluster.get("n2", "/metrics")[1]
         cluster.wait_ready(["n1", "n3"])
         assert cluster.leader() != "n2"
-        assert not any(cluster.status(name)["agreement"]["divergence"] for name in ("n1", "n3"))
+        wait_until(lambda: not any(cluster.status(name)["agreement"]["divergence"] for name in ("n1", "n3")))
         with operator.client() as client:
             assert client.get("a").value == b"right"
         with operator.client("n2") as client:  # The result of a write comes from the leader.

@@ -9,13 +9,14 @@ If two hashes differ, a command was applied in two different ways, or memory was
 show which member is wrong, so a follower that differs from its leader only raises an alarm. A majority can:
 
     a majority of the voters has    the member
-    this member's hash              clears its alarm
+    this member's hash              clears its alarm, unless its leader still differs
     one other hash                  is *contradicted*: it serves no reads, and does not lead
 
 A contradicted member still votes and stores entries, because its log is sound. It serves again once a
 majority confirms its hash, as after a restart that rebuilds the state, or once a snapshot replaces the state.
 
-Release 0.11.0 sends its hash only as the leader, so it counts towards a majority only then.
+Release 0.11.0 sends its hash only as the leader, so it counts towards a majority only then. It never
+withdraws, and so only the alarms of its followers show that it is wrong.
 """
 
 from __future__ import annotations
@@ -123,20 +124,22 @@ class Agreement:
             self.checked_index = index
             self.mismatches += hashes[leader] != own
         agreeing = self._majority_of(hashes)
-        if self._core.name in agreeing:
-            # An earlier state may have been right, so it proves nothing.
-            if self.divergence is not None and index >= self.divergence.index:
+        is_confirmed = self._core.name in agreeing
+        # A state from before the mismatch may have been right, so it proves nothing.
+        if is_confirmed and self.divergence is not None and index >= self.divergence.index:
+            leader_differs = hashes.get(self._core.leader or "", own) != own
+            if self.contradiction or not leader_differs:
                 log.info("state_confirmed node=%s index=%d", self._core.name, index)
                 self._clear()
-        elif agreeing:
+        if agreeing and not is_confirmed:
             if not self.contradiction:
                 other = leader if leader in agreeing else agreeing[0]
                 self.contradict(Divergence(index, own.hex(), hashes[other].hex(), other))
         elif leader and hashes[leader] != own and self.divergence is None:
             self.divergence = Divergence(index, own.hex(), hashes[leader].hex(), leader)
             log.warning(
-                "state_differs node=%s index=%d hash=%s leader=%s leaders_hash=%s: no majority has shown yet "
-                "which is wrong. If the alarm stays, see docs/operations.md#alert-raftkvstatediverged",
+                "state_differs node=%s index=%d hash=%s leader=%s leaders_hash=%s: either may be wrong. If "
+                "the alarm stays, see docs/operations.md#alert-raftkvstatediverged",
                 self._core.name,
                 index,
                 own.hex(),

@@ -131,6 +131,14 @@ def test_two_hashes_raise_an_alarm_until_the_third_decides() -> None:
     assert contradicted(cluster) == alarmed(cluster) == [cluster.leader]
 
 
+def test_followers_keep_their_alarm_under_a_wrong_leader_of_the_previous_release() -> None:
+    cluster = Cluster()
+    cluster.leader.engine.agreement.on_message = lambda *_: None
+    corrupt(cluster.leader)
+    write(cluster, cluster.leader)
+    assert (contradicted(cluster), alarmed(cluster)) == ([], [cluster.second, cluster.third])
+
+
 def test_three_different_hashes_contradict_nobody() -> None:
     cluster = Cluster()
     corrupt(cluster.second)
