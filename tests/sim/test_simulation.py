@@ -60,7 +60,7 @@ def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None
 
 
 def test_a_leader_that_fails_just_after_its_clock_stepped_back_is_dated_by_its_earlier_clock() -> None:
-    result = simulate("--backups", "--start", "80", "--seeds", "1")
+    result = simulate("--backups", "--start", "380", "--seeds", "1")
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert re.search(r"[1-9]\d* entries dated by an earlier clock", result.stdout), "find a new seed"
