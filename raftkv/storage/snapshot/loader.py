@@ -6,7 +6,10 @@ A chunk's hash is checked before it is decompressed, and the snapshot's hash at 
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
 from operator import lt
 
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
@@ -96,14 +99,27 @@ def stored_chunk(store: Reader, snapshot: str, number: int) -> tuple[Chunk, byte
 
 
 def read_section(store: Reader, manifest: Manifest, section: Section) -> list[Page]:
-    """Returns the pages of one section. It reads the chunks from the last one backwards, to skip the items,
-    which come first. Raises SnapshotDamaged."""
-    decoded: list[Page] = []
-    for number, chunk in reversed(list(enumerate(manifest.chunks))):
+    """Returns the pages of one section. It skips the items, which come first, and searches past the later
+    sections, because the history may be just as large. Raises SnapshotDamaged."""
+
+    @lru_cache(maxsize=1)
+    def pages_of(number: int) -> list[Page]:
+        chunk = manifest.chunks[number]
         try:
-            pages = list(decode_pages(decompress(chunk, store.read_chunk(manifest.id, number))))
+            return list(decode_pages(decompress(chunk, store.read_chunk(manifest.id, number))))
         except (SnapshotMissing, ValueError) as error:
             raise damaged(store, chunk.name, error) from error
+
+    def begins_later(number: int) -> bool:
+        with suppress(SnapshotDamaged):  # That matters only if the chunk turns out to be needed.
+            return any(page.section > section for page in pages_of(number)[:1])
+        return False
+
+    end = len(manifest.chunks)
+    if end and begins_later(end - 1):
+        end = bisect_left(range(end - 1), True, key=begins_later)
+    decoded: list[Page] = []
+    for pages in map(pages_of, reversed(range(end))):
         decoded[:0] = [page for page in pages if page.section == section]
         if pages and pages[0].section < section:
             break

@@ -115,13 +115,16 @@ def test_a_suspension_waits_for_the_current_snapshot_and_postpones_the_next() ->
     assert [manifest.index for manifest in postponed] == [5]
 
 
-@pytest.mark.parametrize("reason", [None, "follower", "memory", "disk"])
+@pytest.mark.parametrize("reason", [None, "follower", "client", "memory", "disk"])
 def test_a_snapshot_is_throttled_unless_something_waits_for_it(monkeypatch, reason: str | None) -> None:
     monkeypatch.setattr(compaction, "PAGE_RECORDS", 1)
     monkeypatch.setattr(compaction, "RECORDS_PER_TICK", 2)
     solo = Solo()
     solo.run(*(Put(b"%d" % number, b"") for number in range(6)))
-    solo.snapshots._start()
+    if reason == "client":
+        solo.snapshots.request(lambda _: None, is_urgent=True)
+    else:
+        solo.snapshots._start()
     if reason == "follower":
         solo.snapshots.prepare_offer()
     elif reason == "memory":

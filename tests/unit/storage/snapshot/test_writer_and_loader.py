@@ -169,6 +169,14 @@ def test_a_section_is_read_whole_without_the_chunks_of_the_items(store, disk: Me
         assert rows(loader.read_section(store, manifest, page.section)) == rows([page])
 
 
+def test_a_section_is_found_without_reading_all_later_ones(store) -> None:
+    pages = [page_of(Section.TOKENS, range(3)), page_of(Section.HISTORY, range(5000))]
+    manifest, reader = write(store, pages), Mock(wraps=store)
+
+    assert rows(loader.read_section(reader, manifest, Section.TOKENS)) == rows(pages[:1])
+    assert reader.read_chunk.call_count < 15 < len(manifest.chunks) / 4
+
+
 @pytest.mark.parametrize("level", [6, 7])
 def test_items_are_selected_by_their_current_records(store: DirectoryStore, level: int) -> None:
     machine = Machine()
