@@ -7,13 +7,12 @@ Failures are raised as the errors of a backup store, because callers already cle
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from functools import partial
+from typing import NamedTuple
 
 from raftkv.client import ClientError, NotFound, SyncClient
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable, without_credentials
 from raftkv.storage.snapshot.codec import Manifest, decode_manifest
-
-T = TypeVar("T")
 
 
 class _Chunk(NamedTuple):
@@ -28,8 +27,11 @@ class NodeReader:
 
     advice = "Try again; if that doesn't help, `raftkv backup verify` checks the node's own copy."
 
-    def __init__(self, client: SyncClient, *, local: bool = False) -> None:
+    def __init__(
+        self, client: SyncClient, *, local: bool = False, has_store: Callable[[], bool | None] = lambda: None
+    ) -> None:
         self._local = local  # whether to read the node's own disk, even if it has a store
+        self._has_store = has_store
         self._client = client
         self._manifest: Manifest | None = None  # The most recently fetched manifest.
         self._node: str | None = None  # the URL of the node that sent it
@@ -42,7 +44,7 @@ class NodeReader:
     def manifest(self, snapshot: str) -> Manifest:
         if self._manifest is not None and self._manifest.id == snapshot:  # Another node might answer now.
             return self._manifest
-        data = _call_node(lambda: self._client.snapshot_manifest(snapshot, local=self._local))
+        data = self._call_node(partial(self._client.snapshot_manifest, snapshot))
         self._node = self._client.node
         manifest = decode_manifest(data)
         if manifest.id != snapshot:
@@ -56,19 +58,19 @@ class NodeReader:
         """A read from the start always fetches the chunk, so that a retry doesn't get the same bad copy."""
         chunk = self._chunk
         if offset == 0 or chunk is None or (chunk.snapshot, chunk.number) != (snapshot, number):
-            data = _call_node(
-                lambda: self._client.snapshot_chunk(snapshot, number, self._node, local=self._local)
-            )
+            data = self._call_node(partial(self._client.snapshot_chunk, snapshot, number, self._node))
             chunk = self._chunk = _Chunk(snapshot, number, data)
         end = None if size is None else offset + size
         return chunk.data[offset:end]
 
-
-def _call_node(call: Callable[[], T]) -> T:
-    try:
-        return call()
-    except ClientError as error:
-        raise _to_store_error(error) from error
+    def _call_node(self, call: Callable[..., bytes]) -> bytes:
+        try:
+            return call(local=self._local)
+        except ClientError as error:
+            if self._local or not isinstance(error, NotFound) or self._has_store() is not False:
+                raise _to_store_error(error) from error
+        self._local = True  # The client then looks for the node that has it, behind any load balancer.
+        return self._call_node(call)
 
 
 def _to_store_error(error: ClientError) -> RaftkvError:

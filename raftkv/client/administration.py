@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
 from urllib.parse import quote
@@ -18,10 +19,13 @@ from yarl import URL
 
 from raftkv.client.durations import Duration, seconds, whole_seconds
 from raftkv.client.encoding import Json
-from raftkv.client.responses import NotFound, Unavailable, integer_of, transient
+from raftkv.client.responses import NotFound, Response, Unavailable, integer_of, transient
 from raftkv.client.transport.requests import Mixin, Request, json_request
 
 OPERATION_POLL_SECONDS: Final = 0.1
+BALANCED_ATTEMPTS_MAX: Final = (
+    100  # Random choices miss one of five nodes this often once in 5 billion times.
+)
 OPERATION_ATTEMPTS_MAX: Final = 4  # A rolling restart can move the leadership several times.
 _LEADERSHIP_LOST: Final = ("store_fenced", "not_ready", "draining")  # Codes of a failed operation.
 # Nodes of 0.11.0 need this header. Without it, they convert a download to a format that has no quotas.
@@ -404,10 +408,7 @@ class Administration(Mixin):
         >>> manifest = await client.snapshot_manifest(created["id"])
         """
         path = f"/v1/snapshots/{quote(str(name), safe='')}/manifest"
-        response = await self._requests.read(
-            path, _local_query(local), headers=_NEWEST_SNAPSHOT_FORMAT, only=endpoint, timeout_s=timeout_s
-        )
-        return response.body
+        return await self._snapshot_file(path, endpoint, timeout_s, local=local)
 
     async def snapshot_chunk(
         self,
@@ -425,10 +426,18 @@ class Administration(Mixin):
         >>> first = await client.snapshot_chunk(created["id"], 0)
         """
         path = f"/v1/snapshots/{quote(str(name), safe='')}/chunks/{number}"
-        response = await self._requests.read(
-            path, _local_query(local), headers=_NEWEST_SNAPSHOT_FORMAT, only=endpoint, timeout_s=timeout_s
-        )
-        return response.body
+        return await self._snapshot_file(path, endpoint, timeout_s, local=local)
+
+    async def _snapshot_file(
+        self, path: str, endpoint: str | None, timeout_s: Duration | None, *, local: bool
+    ) -> bytes:
+        async def read(headers: Mapping[str, str]) -> Response:
+            headers = {**_NEWEST_SNAPSHOT_FORMAT, **headers}
+            return await self._requests.read(
+                path, _local_query(local), headers=headers, only=endpoint, timeout_s=timeout_s
+            )
+
+        return (await (_from_its_node(read) if local else read({}))).body
 
     async def _operation(
         self,
@@ -450,7 +459,8 @@ class Administration(Mixin):
             response = await requests.send(start, deadline, only=endpoint)
             # The URL is absolute if only the leader may run the operation.
             location = URL(response.headers.get("location", ""))
-            node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
+            asked = endpoint or requests.nodes.current
+            node = str(location.origin()) if location.absolute else asked
             may_retry = location.absolute and retries_left > 0
             document = response.json()
             while document.get("state") == "running":
@@ -461,11 +471,14 @@ class Administration(Mixin):
                 # A leader that has stopped must not use up the time that its successor needs.
                 until = (clock() + deadline) / 2 if may_retry else deadline
                 try:
-                    document = (await requests.send(Request("GET", location.path), until, only=node)).json()
-                except (NotFound, Unavailable):
-                    if not may_retry:
+                    document = await self._poll(location.path, node, until, may_be_proxy=node == asked)
+                except (NotFound, Unavailable) as error:
+                    if node != asked and isinstance(error, Unavailable):
+                        node = asked  # A proxy there may be the only way to the leader.
+                    elif may_retry:
+                        break
+                    else:
                         raise
-                    break
             is_interrupted = document.get("state") == "running" or document.get("code") in _LEADERSHIP_LOST
             if not (is_interrupted and may_retry):
                 break
@@ -474,6 +487,23 @@ class Administration(Mixin):
             raise Unavailable(transient("snapshot_failed", detail))
         result = document.get("result")
         return result if isinstance(result, dict) else document
+
+    async def _poll(self, path: str, node: str, deadline: float, *, may_be_proxy: bool) -> Json:
+        async def get(headers: Mapping[str, str]) -> Response:
+            return await self._requests.send(Request("GET", path, headers=headers), deadline, only=node)
+
+        return (await (_from_its_node(get) if may_be_proxy else get({}))).json()
+
+
+async def _from_its_node(get: Callable[[Mapping[str, str]], Awaitable[Response]]) -> Response:
+    """Repeats a request for something that only one node has, in case a load balancer chose another.
+
+    `get` takes further headers. A TCP proxy chooses once for each connection, so every other attempt closes
+    its own. The rest keep theirs, so that later requests find that node immediately."""
+    for attempt in range(1, BALANCED_ATTEMPTS_MAX):
+        with suppress(NotFound):
+            return await get({} if attempt % 2 else {"Connection": "close"})
+    return await get({})
 
 
 def _grant(grant: tuple[str, str] | str) -> dict[str, str]:

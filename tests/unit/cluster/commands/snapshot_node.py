@@ -17,7 +17,7 @@ def serving(local: Path, snapshot: Manifest) -> Callable[[Request], Word]:
     def respond(request: Request) -> Word:
         if request.target == "/v1/status":
             return Reply(200, json.dumps(single_node_status()).encode())
-        match request.target.removeprefix("/v1/snapshots").split("/")[1:]:
+        match request.target.removesuffix("?local=true").removeprefix("/v1/snapshots").split("/")[1:]:
             case []:
                 return Reply(200, json.dumps({"snapshots": [{"id": snapshot.id}]}).encode())
             case [snapshot.id, "manifest"]:
