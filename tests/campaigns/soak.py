@@ -12,6 +12,7 @@
     ceph-faults  tests/campaigns/replicated_ceph: backups and offloaded values while a replicated Ceph fails
     runbook      tests/campaigns/test_runbook*.py: disaster recovery on systemd hosts and on pods
     rollbacks    tests/campaigns/test_rollbacks.py: disks are rolled back, on a replicated Ceph and on S3
+    nightly      tests/campaigns/nightly.py: 200 nightly jobs on Ceph, under load, elections and restores
     auto-restore tests/campaigns/test_auto_restore.py: Compose and pods lose every volume, twice in a row
     helm         tests/campaigns/test_helm_*.py: pods lose their namespace or their values, and are upgraded
     operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
@@ -169,6 +170,11 @@ def load(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
     ]
 
 
+def nightly(rng: random.Random, _number: int, _minutes_left: float) -> list[str]:
+    seed = str(rng.randrange(1 << 31))
+    return [sys.executable, "-m", "tests.campaigns.nightly", "--store", "ceph", "--seed", seed]
+
+
 def nemesis(rng: random.Random, number: int, minutes_left: float) -> list[str]:
     """Cycles through a deployed cluster; three bare nodes that turn on TLS; membership changes; five."""
     return [
@@ -303,6 +309,7 @@ def campaigns() -> list[Campaign]:
         Campaign(
             "operator", 0.005, pytest("-m", "soak", "tests/campaigns/careless_operator"), overrun_s=7200
         ),
+        Campaign("nightly", 0.005, nightly, overrun_s=4 * 3600, is_random=False),
         Campaign("load", 0.05, load, modes=len(installed_kinds())),
         Campaign("nemesis", 0.15, nemesis, modes=len(NEMESES)),
         Campaign("endurance", 0.10, endurance, overrun_s=2 * 3600),

@@ -49,6 +49,7 @@ MOMENTS = [
     moment("ceph-faults", "--help"),  # Its Ceph takes a minute to start.
     moment("checks", "--seeds 1"),
     moment("load", "--seconds 2 --mib-per-second 1 --round-trip 60"),
+    moment("nightly", "--store directory --rounds 2"),
     moment("nemesis", "--minutes 0.05", "namespaces"),
     moment("endurance", "--once --only writes --scale 0.01", "linux"),
     moment("memory", "--help"),  # Filling its nodes takes a minute.
