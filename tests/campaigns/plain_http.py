@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from dataclasses import dataclass
 
 Address = tuple[str, int]
+Body = bytes | AsyncIterator[bytes]  # Chunks are sent while the response arrives.
 
 HEAD_BYTES_MAX = 64 * 1024  # response headers; our nodes send a few hundred bytes
 
@@ -81,15 +82,18 @@ class Connection:
         return response
 
     async def stream(
-        self, method: str, target: str, headers: Mapping[str, str], body: bytes = b""
+        self, method: str, target: str, headers: Mapping[str, str], body: Body = b""
     ) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yields the status with each chunk of the response, and then closes the connection.
 
         A response that isn't chunked is one chunk. Raises NoResponse if the connection fails.
         """
+        sending: asyncio.Task[None] | None = None
         try:
             reader, writer = await self._open()
             writer.write(self._encode(method, target, headers, body))
+            if not isinstance(body, bytes):
+                sending = asyncio.create_task(_write_chunks(writer, body))
             status, fields = await _read_head(reader)
             if "transfer-encoding" not in fields:
                 yield status, await reader.readexactly(int(fields["content-length"]))
@@ -99,6 +103,8 @@ class Connection:
         except (OSError, EOFError) as error:
             raise NoResponse(f"{method} {target}: {error!r}") from error
         finally:
+            if sending is not None:
+                sending.cancel()
             self.close()
 
     @property
@@ -118,12 +124,23 @@ class Connection:
             self._streams = await asyncio.open_connection(*self._address, limit=HEAD_BYTES_MAX, ssl=self._tls)
         return self._streams
 
-    def _encode(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
+    def _encode(self, method: str, target: str, headers: Mapping[str, str], body: Body) -> bytes:
         lines = [f"{method} {target} HTTP/1.1", f"Host: {self._address[0]}:{self._address[1]}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
-        if body or method in ("PUT", "POST"):
+        if not isinstance(body, bytes):
+            lines.append("Transfer-Encoding: chunked")
+            body = b""
+        elif body or method in ("PUT", "POST"):
             lines.append(f"Content-Length: {len(body)}")
         return "\r\n".join([*lines, "", ""]).encode() + body
+
+
+async def _write_chunks(writer: asyncio.StreamWriter, chunks: AsyncIterator[bytes]) -> None:
+    async for chunk in chunks:
+        if writer.is_closing():
+            return
+        writer.write(b"%x\r\n%b\r\n" % (len(chunk), chunk))
+    writer.write(b"0\r\n\r\n")
 
 
 async def _read_final_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]:

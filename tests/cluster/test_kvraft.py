@@ -10,9 +10,10 @@ linearizable.
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,6 +23,7 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from tests.campaigns.network import HUB_ADDRESS, Network, both_ways
+from tests.campaigns.plain_http import Connection
 from tests.campaigns.traffic import PatientTraffic
 from tests.cluster.unreliable import unreliable_endpoints
 from tests.model.patient import PatientClient
@@ -240,6 +242,32 @@ async def test_partitioned_leader_steps_down_without_acknowledging_its_tail(tmp_
         world.links.heal()
         assert await stuck
         await world.check()
+
+
+@pytest.mark.needs("namespaces")
+async def test_an_open_batch_reads_nothing_stale_from_a_deposed_leader(tmp_path: Path) -> None:
+    async with running_world(tmp_path) as world:
+        assert world.links is not None
+        leader = await world.leader()
+        others = [name for name in world.cluster.names if name != leader]
+        await append(world.client())
+        is_replaced = asyncio.Event()
+
+        async def gets() -> AsyncIterator[bytes]:
+            line = json.dumps({"op": "get", "key": KEYS[0]}).encode() + b"\n"
+            yield line
+            await is_replaced.wait()
+            yield line * 3
+
+        connection = Connection(address_of(world.cluster.api_url(leader)))
+        headers = {"Content-Type": "application/x-ndjson"}
+        async with aclosing(connection.stream("POST", "/v1/batch", headers, gets())) as chunks:
+            assert json.loads((await anext(chunks))[1])["status"] == 200
+            world.links.cut(both_ways([leader], others))
+            assert await append(world.client(entries=others))
+            is_replaced.set()
+            later = b"".join([chunk async for _, chunk in chunks]).splitlines()
+        assert {json.loads(line).get("outcome") for line in later} == {"not_applied"}
 
 
 @pytest.mark.needs("namespaces")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from random import Random
 from urllib.parse import urlsplit
 
-from tests.campaigns.plain_http import Address, Connection
+from tests.campaigns.plain_http import Address, Body, Connection
 from tests.campaigns.plain_http import Response as HttpResponse
 from tests.model.history import History, Message, Response, Watch
 from tests.model.store import Operation
@@ -119,7 +119,7 @@ class Protocol(ABC):
         return connection
 
     async def _lines(
-        self, node: str, method: str, target: str, headers: dict[str, str], body: bytes = b""
+        self, node: str, method: str, target: str, headers: dict[str, str], body: Body = b""
     ) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yields the status with each line of a streamed response, or with the whole body of an error."""
         rest = b""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from typing import Any
 from urllib.parse import urlencode, urlsplit
@@ -94,6 +94,27 @@ class Rest(Protocol):
             Response(step_result(write, line), line["revision"]) if line["status"] < 300 else failure(line)
             for write, line in zip(writes, results, strict=True)
         ]
+
+    async def gets(
+        self, node: str, groups: AsyncIterator[Sequence[str]]
+    ) -> AsyncGenerator[Response | Failure, None]:
+        """Sends each group of keys as soon as it is known, all in one batch, and yields the outcomes. The
+        last one may be the failure of the whole batch."""
+        chunks = (
+            b"".join(encode({"op": "get", "key": key}) + b"\n" for key in keys) async for keys in groups
+        )
+        headers = {"Content-Type": "application/x-ndjson"}
+        async with aclosing(self._lines(node, "POST", "/v1/batch", headers, chunks)) as lines:
+            async for _, line in lines:
+                match decode(line):
+                    case {"status": 200} as item:
+                        yield Response({"items": [_item(item)]})
+                    case {"code": "key_not_found"} as problem:
+                        yield rejection(problem)
+                    case {"code": "request_timeout"}:  # A fault has held up the body.
+                        return
+                    case problem:
+                        yield failure(problem)
 
     async def watch(self, node: str, watches: Sequence[Watch]) -> AsyncGenerator[tuple[Watch, Message], None]:
         (watch,) = watches

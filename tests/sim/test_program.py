@@ -46,6 +46,7 @@ EXPECTED_VIOLATIONS = {
     "absence-unnoticed": "write",
     "log-time-by-uptime": "log time",
     "batch-keys-by-part": "error|write|response|revision",
+    "late-get-shares-a-barrier": "response|linearizability",
     "full-disk-is-a-dead-end": "recoverability|fitness|fatal",  # A node reports that its journal is stuck.
     "guard-forgets-the-snapshot": "recoverability|fatal",
     "full-leader-stays": "service",

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client import Client, ClientError, NotFound
+from tests.campaigns.plain_http import NoResponse
 from tests.model.client import TIMEOUTS_S
 from tests.model.history import Call, Violation
 from tests.model.store import Fenced, Get, Grant, Increment, Lock, Put, Range, Revoke, Unlock
@@ -21,6 +23,8 @@ T = TypeVar("T")
 
 BURST_WRITES = 8
 FLEET = 24
+BATCH_GROUPS = 25
+BATCH_SECONDS_MAX = 3.0
 GRANTS = [("read", "k/"), ("write", "k/")]
 
 
@@ -43,6 +47,37 @@ class Burst(AtNode):
                 put = Put(KEYS[0], self.value())
                 tasks.create_task(self.call(put, node=self.node, timeout_s=self.rng.choice(TIMEOUTS_S[1:])))
                 await asyncio.sleep(self.rng.uniform(0.0, 2 * election_s / BURST_WRITES))
+
+
+class BatchReader(Writer):
+    """Keeps a batch open, and sends it gets without waiting for their responses. So some arrive together,
+    some during the read barrier of earlier ones, and some after the node has fallen behind."""
+
+    async def work(self) -> None:
+        while not self.cluster.stopping:
+            with contextlib.suppress(NoResponse, TimeoutError):
+                async with asyncio.timeout(BATCH_SECONDS_MAX):
+                    await self._batch(self.rng.choice(self.cluster.endpoints))
+            await self.pause(0.05)
+
+    async def _batch(self, node: str) -> None:
+        pending: deque[Call] = deque()
+
+        async def groups() -> AsyncIterator[list[str]]:
+            for _ in range(BATCH_GROUPS):
+                keys = self.rng.sample(KEYS, self.rng.choice((1, 4, 8)))
+                for key in keys:
+                    pending.append(self.history.begin(self.name, Get(Range.key(key))))
+                    pending[-1].attempts.append("batch")
+                    pending[-1].unresolved += 1
+                self.cluster.log(self.name, "sends gets of", keys, "to", node)
+                yield keys
+                await self.pause(self.rng.choice((0.002, 0.08)))
+
+        async with contextlib.aclosing(self.rest.gets(node, groups())) as outcomes:
+            async for outcome in outcomes:
+                if pending:
+                    self.record(pending.popleft(), outcome)
 
 
 class ImpatientWriter(AtNode):

@@ -345,6 +345,12 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         exposed_by=lambda shape: "PART_LINES_MAX" in shape.thresholds,
     ),
+    Mutant(
+        "late-get-shares-a-barrier",
+        "a get in a batch relies on a read barrier that began before it arrived",
+        (Edit(batch.BatchRunner, "_start_all", "self._has_passed_barrier = False", "pass"),),
+        exposed_by=scenario("faults"),
+    ),
     # --- unfit nodes and planned work ---
     Mutant(
         "full-disk-is-a-dead-end",

@@ -51,7 +51,15 @@ from tests.sim.program import system
 from tests.sim.program.administrator import Administrator
 from tests.sim.program.aftermath import Burster, Returner, ended_connections
 from tests.sim.program.claims import Sceptic
-from tests.sim.program.clients import Fleet, FormerHolder, Holder, LeasedWriter, ScopedClient, Waiter
+from tests.sim.program.clients import (
+    BatchReader,
+    Fleet,
+    FormerHolder,
+    Holder,
+    LeasedWriter,
+    ScopedClient,
+    Waiter,
+)
 from tests.sim.program.faults import Faults, schedule
 from tests.sim.program.log import CommittedLog
 from tests.sim.program.network import Network
@@ -198,6 +206,7 @@ class World:
             "burster": (Burster, scenario == "bursts"),
             "filler": (Filler, scenario == "small volumes"),
             "holder": (Holder, scenario == "disaster"),
+            "reader": (BatchReader, scenario in ("faults", "calm") and rng.random() < 0.3),
         }
         for kind, (role, count) in roles.items():
             for _ in range(count):

@@ -9,6 +9,9 @@ Lines that arrive together are parsed, admitted and proposed together, because a
 much as a request. Each still has its own status, code and outcome, and an error in one doesn't affect the
 others. They share one `timeout`, however often they wait for earlier lines. A batch's `Idempotency-Key` and
 lock apply to each line that has none of its own.
+
+Consecutive gets share a read barrier, but only if all of them had arrived before it began. A get that arrives
+later may have been sent after another leader acknowledged a write, which the barrier does not cover.
 """
 
 from __future__ import annotations
@@ -50,6 +53,9 @@ from raftkv.system.clock import Deadline, seconds_until
 # other work can run and several parts are in flight at once.
 PART_LINES_MAX = 256
 PART_BYTES_MAX = 256 << 10
+# Lines that write nothing need not wait for anything. So other work runs after this many of them, or after
+# `PART_BYTES_MAX` of their responses. Either takes about a millisecond.
+UNPAUSED_LINES_MAX = 64
 
 # The types of `Line.operation` that are not proposed. It is None in the last line of an export, which is
 # accepted so that an export can be sent as a batch.
@@ -85,6 +91,10 @@ class BatchRunner:
         self._service = request.service
         self._idempotency_key = parse_idempotency_key(request.headers)
         self._window = _LineWindow(request.body, request.limits)
+        # Whether a read barrier has passed that began after the current lines had arrived, and after the
+        # batch's last write had its response.
+        self._has_passed_barrier = False
+        self._unpaused_lines = self._unpaused_bytes = 0
 
     async def responses(self) -> AsyncIterator[bytes]:
         """Yields the responses. An error in a line becomes that line's response. An error in the body is
@@ -130,6 +140,7 @@ class BatchRunner:
             yield piece
 
     async def _start_all(self, lines: Sequence[RawLine]) -> None:
+        self._has_passed_barrier = False
         lines_max = min(self._request.limits.batch_in_flight_max, PART_LINES_MAX)
         for number, part in enumerate(cut_into_parts(lines, lines_max)):
             # If the window has space for all parts, nothing else yields, and Raft's heartbeats would be
@@ -156,7 +167,7 @@ class BatchRunner:
             line = self._admit(parsed_line, number=self._window.lines_added + len(together) + 1)
             if isinstance(line, RaftkvError) or isinstance(line.operation, NOT_WRITES):
                 self._write_and_clear(together)
-                self._window.add_response(await self._respond_without_write(line))
+                await self._add_response(await self._respond_without_write(line))
             elif may_be_overtaken(line.operation, self._service.machine):
                 self._write_and_clear(together)
                 self._write([line], pipelined=False)
@@ -166,6 +177,14 @@ class BatchRunner:
         self._write_and_clear(together)
         # Drop the last authorized operation. It may be large, and an idle batch would keep it in memory.
         self._request.permitted = None
+
+    async def _add_response(self, response: bytes) -> None:
+        self._window.add_response(response)
+        self._unpaused_lines += 1
+        self._unpaused_bytes += len(response)
+        if self._unpaused_lines >= UNPAUSED_LINES_MAX or self._unpaused_bytes >= PART_BYTES_MAX:
+            self._unpaused_lines = self._unpaused_bytes = 0
+            await asyncio.sleep(0)
 
     def _write_and_clear(self, lines: list[Line]) -> None:
         self._write(lines.copy())
@@ -219,9 +238,10 @@ class BatchRunner:
     async def _get(self, key: bytes, number: int) -> bytes:
         service = self._service
         try:
-            await service.read_barrier(
-                LINEARIZABLE, deadline=self._check_deadline(), owner=self._request.caller.id
-            )
+            deadline = self._check_deadline()
+            if not self._has_passed_barrier:
+                await service.read_barrier(LINEARIZABLE, deadline=deadline, owner=self._request.caller.id)
+                self._has_passed_barrier = True
             stored = await Reader(self._request).key(key).fetch(key)
             audit_operation(self._request, Get(key), 404 if stored is None else 200)
             if stored is None:
@@ -236,6 +256,7 @@ class BatchRunner:
         """Proposes or forwards the lines, all together if possible."""
         if not lines:
             return
+        self._has_passed_barrier = False
         commands = cast(list[Command], [line.operation for line in lines])
         size = sum([command.size_bytes for command in commands])
         done = partial(self._on_written, self._window.add(len(lines), size), lines)
