@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import accumulate
+from operator import attrgetter
 from pathlib import Path
 
 import msgspec
@@ -83,8 +84,8 @@ def read(root: Path, report: Report) -> Iterator[Record]:
     root = root.resolve()
     manifests = Manifests(root)
     names: dict[str, str] = {}  # Maps each key to its file.
-    for path in _files(root, folder=root, ancestors=(root,), report=report):
-        name = key_text(os.fsencode(path.relative_to(root)))
+    for relative in _files("", (root,), report):
+        name, path = key_text(os.fsencode(relative)), os.path.join(root, relative)
         original = manifests.original(name)
         other = names.setdefault(original.key, name)
         if other != name and _digest(root / os.fsdecode(key_bytes(other))) != _digest(path):
@@ -92,11 +93,11 @@ def read(root: Path, report: Report) -> Iterator[Record]:
                 f"the files {other!r} and {name!r} are both the key {original.key!r}; remove one"
             )
         location = f"file {name!r}"
-        with path.open("rb") as file:
+        with open(path, "rb", buffering=0) as file:
             # The import streams such a large file later.
             if os.fstat(file.fileno()).st_size > FILE_BYTES_MAX:
-                record = put(location, original.key, b"", original.content_type)._replace(file=path)
-                problem = _file_problem(path)
+                record = put(location, original.key, b"", original.content_type)._replace(file=Path(path))
+                problem = _file_problem(Path(path))
             else:
                 record = put(location, original.key, file.read(), original.content_type)
                 problem = _problem(record.operation["value"])
@@ -120,8 +121,8 @@ def _file_problem(path: Path) -> str | None:
     return None
 
 
-def _digest(path: Path) -> str:
-    with path.open("rb") as file:
+def _digest(path: Path | str) -> str:
+    with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
@@ -137,13 +138,23 @@ def _read_manifest(root: Path, name: str) -> dict[str, _Original]:
         raise FormatError(f"{name} is damaged: {error}") from None
 
 
-def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], report: Report) -> Iterator[Path]:
-    """Follows symbolic links within `root`. `ancestors` has the real paths so far, to detect a cycle."""
-    for path in sorted(folder.iterdir()):
-        name = str(path.relative_to(root))
-        if _is_metadata(path.name):
+def _files(folder: str, ancestors: tuple[Path, ...], report: Report) -> Iterator[str]:
+    """Yields the relative paths of the files below `folder`, which is empty or ends with a slash.
+
+    `ancestors` has the real paths from the root to the folder, to detect a cycle. Symbolic links within the
+    root are followed. An ordinary file gets no `Path` and no `stat`, which would cost more than reading it.
+    """
+    root = ancestors[0]
+    with os.scandir(root / folder) as listing:
+        entries = sorted(listing, key=attrgetter("name"))
+    for entry in entries:
+        name = folder + entry.name
+        if _is_metadata(entry.name):
             continue
-        target = Path(os.path.realpath(path))
+        if entry.is_file(follow_symlinks=False):
+            yield name
+            continue
+        path, target = Path(entry), Path(os.path.realpath(entry))
         if not target.is_relative_to(root):
             raise FormatError(f"{name!r} is a symbolic link that leaves the directory; copy or remove it")
         if target in ancestors or not path.exists():
@@ -155,9 +166,9 @@ def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], report: Report
                     report(Doubt(f"{name!r} {checkout.UNFETCHED}"))
                 else:  # Its files may have been removed on purpose, or be on a volume that is not mounted.
                     report(MaybeOmitted(f"the directory {name!r} is empty", prefix))
-            yield from _files(root, path, (*ancestors, target), report)
+            yield from _files(f"{name}/", (*ancestors, target), report)
         elif path.is_file():
-            yield path
+            yield name
         else:
             report(MaybeOmitted(f"{name!r} is not a regular file"))
 

@@ -19,9 +19,11 @@ from typing import BinaryIO
 
 from cluster.formats import CSV_DIALECTS, checkout, directory, format_of_name, ndjson, other_stores
 from cluster.formats.documents import Choices, read_document
-from cluster.formats.records import Ambiguous, Doubt, FormatError, Record, Report
+from cluster.formats.records import FILE_BYTES_MAX, Ambiguous, Doubt, FormatError, Record, Report
 from cluster.formats.streams import CHUNK_BYTES, check_size, complete_lines, utf8_chunks
 from raftkv.system.text_files import NotText
+
+GROUP_RECORDS_MAX = 256  # as many as a batch has in flight
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,9 +92,22 @@ def _read_directory(root: Path, report: Report) -> Source:
 
     def batches() -> Iterator[list[Record]]:
         short = (record for record in directory.read(root, _ignore) if record.key not in keys)
-        return ([record] for record in chain(long, short))
+        return _grouped(chain(long, short))
 
     return Source(batches)
+
+
+def _grouped(records: Iterable[Record]) -> Iterator[list[Record]]:
+    """The files of a group are read by one thread, and are sent and committed together."""
+    group: list[Record] = []
+    size = 0
+    for record in records:
+        group.append(record)
+        size += len(record.operation["value"])
+        if len(group) == GROUP_RECORDS_MAX or size >= FILE_BYTES_MAX:
+            yield group
+            group, size = [], 0
+    yield group
 
 
 def _file_size(record: Record) -> int:

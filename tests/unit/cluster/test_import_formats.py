@@ -558,6 +558,16 @@ def test_ordinary_cells_are_not_marked():
 # --- directories ---
 
 
+@pytest.mark.parametrize(("size", "files", "groups"), [(1, 600, [256, 256, 88]), (400_000, 7, [3, 3, 1])])
+def test_the_files_of_a_directory_are_read_in_bounded_groups(tmp_path, size, files, groups):
+    names = [f"{number:03}" for number in range(files)]
+    for name in names:
+        (tmp_path / name).write_bytes(b"v" * size)
+    read = list(source.read(tmp_path, "", None, pytest.fail))
+    assert list(map(len, read)) == groups
+    assert [record.key for group in read for record in group] == names
+
+
 def test_a_directory_import_follows_links_inside_it_and_skips_metadata(tmp_path):
     """This is how Kubernetes mounts a ConfigMap."""
     for folder in ("..2026_01_02/db", ".git"):
