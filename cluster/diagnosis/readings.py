@@ -10,8 +10,6 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from prometheus_client.parser import text_string_to_metric_families
-
 Labels = frozenset[tuple[str, str]]  # names with their values
 
 
@@ -19,6 +17,9 @@ class Readings:
     """A node's `/metrics` at one moment, `at` on the monotonic clock."""
 
     def __init__(self, text: str, at: float) -> None:
+        # `raftkv status` and its relatives read no metrics, and should not wait for this import.
+        from prometheus_client.parser import text_string_to_metric_families
+
         self.at = at
         self._samples: dict[str, list[tuple[Labels, float]]] = {}
         for family in text_string_to_metric_families(text):

@@ -17,7 +17,6 @@ import click
 from cluster.commands.connection import connection_options
 from cluster.commands.diagnosis.health import exit_if_denied, report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table, size
-from cluster.diagnosis.cluster_checks import describe_restore
 from cluster.diagnosis.health import assess_health, records_of
 from cluster.diagnosis.survey import Node, in_same_cluster
 from raftkv.model import LEADER_PRIORITY
@@ -71,8 +70,10 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     nodes = in_same_cluster(nodes)
     for line in _placement(nodes):
         click.echo(line, err=True)
-    if restore := describe_restore(nodes):
-        click.echo(f"restored: {restore}", err=True)
+    if any(node.responded and node.status["restored"] for node in nodes):
+        from cluster.diagnosis.cluster_checks import describe_restore  # It loads the code of backups.
+
+        click.echo(f"restored: {describe_restore(nodes)}", err=True)
     if builds := _builds(nodes):
         click.echo(f"build: {builds}", err=True)
     if round_trips := _round_trips(nodes):

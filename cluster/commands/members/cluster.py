@@ -8,13 +8,13 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.diagnosis.health import health
 from cluster.commands.group import Group
-from cluster.commands.members.recover import abandon, recover
 from cluster.commands.output import output_option, print_done
 from raftkv.client import SyncClient
 
 
 @click.group(
     cls=Group,
+    lazy={name: f"cluster.commands.members.recover:{name}" for name in ("recover", "abandon")},
     epilog="""\b
 Examples:
   raftkv cluster health
@@ -26,8 +26,6 @@ def cluster() -> None:
 
 
 cluster.add_command(health)
-cluster.add_command(recover)
-cluster.add_command(abandon)
 
 
 @cluster.command(

@@ -177,3 +177,14 @@ print(*sys.modules)"""
 @pytest.mark.parametrize("words", ["sync", "kv sync"])
 def test_a_sync_is_an_import_that_prunes(words):
     assert re.search(r"raftkv kv import .*--prune", run(*words.split(), "config.yaml").stderr)
+
+
+@pytest.mark.slow
+def test_a_report_on_the_cluster_loads_no_part_of_a_server():
+    code = """
+import sys, cluster.cli
+for words in (["status"], ["member", "list"], ["cluster", "health"]):
+    cluster.cli.cli([*words, "--help"], standalone_mode=False)
+print(*sys.modules)"""
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"raftkv.kv", "raftkv.backup", "raftkv.node", "pysyncobj", "prometheus_client"} & set(loaded)
