@@ -1,5 +1,6 @@
 """A pipe gets the whole data as it arrives. Only a terminal gets truncated values."""
 
+import io
 import sys
 
 import pytest
@@ -63,3 +64,19 @@ def test_a_table_is_streamed_and_begins_with_its_first_row(capsys) -> None:
 
     print_table(["name"], rows())
     assert capsys.readouterr().out == "2\n"
+
+
+def test_an_unbuffered_stdout_gets_blocks_and_the_rows_before_an_error(tmp_path, monkeypatch) -> None:
+    path = tmp_path / "output"
+
+    def rows():
+        yield from ([number] for number in range(3))
+        assert path.read_text() == ""
+        raise ConnectionError
+
+    with io.TextIOWrapper(io.FileIO(path, "w"), write_through=True) as stdout:
+        monkeypatch.setattr(sys, "stdout", stdout)
+        with pytest.raises(ConnectionError):
+            print_table(["name"], rows())
+        print("end")
+    assert path.read_text() == "name\n0\n1\n2\nend\n"

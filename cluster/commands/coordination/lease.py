@@ -11,7 +11,7 @@ from cluster.commands.arguments import Duration
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.group import Group
-from cluster.commands.output import output_option, print_json, print_table
+from cluster.commands.output import output_option, print_json, print_json_lines, print_table
 from raftkv.client import SyncClient
 
 
@@ -77,8 +77,7 @@ def list_(id: str | None, output: str, client: SyncClient) -> None:
     """
     leases = client.leases() if id is None else [client.lease(id)]
     if output == "json":
-        for entry in leases:
-            print_json(entry)
+        print_json_lines(leases)
         return
     print_table(("id", "seconds", "left", "keys"), map(_row, leases))
 

@@ -11,7 +11,7 @@ import click
 from cluster.commands.access.own_prefixes import own_prefixes
 from cluster.commands.arguments import Number
 from cluster.commands.connection import with_client
-from cluster.commands.output import no_trunc_option, output_option, print_json, print_table, value_cell
+from cluster.commands.output import no_trunc_option, output_option, print_json_lines, print_table, value_cell
 from raftkv.client import SyncClient
 from raftkv.client.encoding import fields_of_key
 
@@ -40,8 +40,7 @@ def locks(prefix: str | None, limit: int | None, output: str, client: SyncClient
     prefixes = (own_prefixes(client.own_token()) or [""]) if prefix is None else [prefix]
     found = islice(chain.from_iterable(map(client.locks, prefixes)), limit)
     if output == "json":
-        for lock in found:
-            print_json({**fields_of_key(lock.pop("name"), "name"), **lock})
+        print_json_lines({**fields_of_key(lock.pop("name"), "name"), **lock} for lock in found)
     else:
         print_table(("name", "holder", "token", "lease", "waiters", "next"), map(_row, found))
 

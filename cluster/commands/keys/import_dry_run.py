@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import click
 
 from cluster.backups.comparison import Difference
-from cluster.commands.output import PREVIEW_CHARACTERS, print_json, print_table, value_cell
+from cluster.commands.output import PREVIEW_CHARACTERS, print_json_lines, print_table, value_cell
 from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64
 from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes, key_text
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item
@@ -100,8 +100,10 @@ class DryRun:
 
     def show(self, *, as_json: bool) -> None:
         if as_json:
-            for kind, key, old, new in self.changes:
-                print_json({"change": kind, **fields_of_key(key), "old": _fields(old), "new": _fields(new)})
+            print_json_lines(
+                {"change": kind, **fields_of_key(key), "old": _fields(old), "new": _fields(new)}
+                for kind, key, old, new in self.changes
+            )
         elif self.changes:
             print_table(("change", "key", "old", "new"), map(_row, self.changes))
         counts = ", ".join(f"{count} {kind}" for kind, count in self._counts.items())
