@@ -36,12 +36,11 @@ from raftkv.api.rest.keyspace.history import change_body, open_range
 from raftkv.api.wire.conditions import REVISION
 from raftkv.api.wire.headers import wants_ndjson
 from raftkv.api.wire.parsing import quoted
-from raftkv.api.wire.responses import EVENTS, NDJSON, Response, encode_json, envelope
+from raftkv.api.wire.responses import EVENTS, NDJSON, Response, encode_json, envelopes
 from raftkv.backup.tiered.resolver import records_of, stream_deadline
 from raftkv.budget import Allocation, Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Compacted, RaftkvError
-from raftkv.kv import record
 from raftkv.kv.glob import Glob
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import Change
@@ -201,7 +200,7 @@ class _Opening:
         request = self._request
         resolved = await request.service.resolver.records(records, stream_deadline(), keep=cache_values)
         request.recheck_rights()
-        items = [envelope(item) for item in map(record.item, keys, resolved)]
+        items = envelopes(zip(keys, resolved, strict=True))
         return self._format.message("items", {"revision": self._position, "items": items}, resumable=False)
 
     def _stream_of_changes(self, chunked: bool) -> WatchStream:
