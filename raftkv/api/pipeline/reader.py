@@ -33,7 +33,7 @@ from raftkv.kv import record
 from raftkv.kv.glob import Glob
 from raftkv.kv.history.changes import lease_of
 from raftkv.kv.image import Image
-from raftkv.kv.leases import Lease
+from raftkv.kv.leases import Lease, Summary
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Get, GetRange, Put
 from raftkv.kv.operations.operation import ALL_KEYS, Rights
@@ -163,19 +163,20 @@ class Reader:
                 request.recheck_rights()
         return visible
 
-    async def leases(self, after: int, count: int) -> list[Lease]:
-        """Returns up to `count` leases with ids above `after` that the caller may list (`_is_listed`).
+    async def lease_ids(self, after: int, count: int) -> list[int]:
+        """Returns up to `count` ids above `after` of leases that the caller may list (`_is_listed`), in
+        order. A lease may end while they are collected.
 
         Unless the caller may read all keys, only the leases of its readable keys and of its own token are
         examined, so other tenants' leases don't slow the search down."""
         request = self._request
         attached = None if request.caller.may_all("read", b"") else await self._attached_leases(after)
-        visible: list[Lease] = []
+        visible: list[int] = []
         while len(visible) < count:
             leases, caller = request.service.machine.leases, request.caller
             step = min(PER_STEP, count)
             if attached is None:
-                ids = [lease.id for lease in leases.after(after, step)]
+                ids = leases.ids_after(after, step)
             else:
                 first = bisect_right(attached, after)
                 # Owners are recorded in `charged` if they have a lease quota, and otherwise in `noted`.
@@ -183,11 +184,16 @@ class Reader:
                 ids = sorted(set(attached[first : first + step]).union(*owned))[:step]
             if not ids:
                 break
-            visible += (lease for lease in map(leases.get, ids) if lease and self._is_listed(lease))
+            visible += ids if caller.may_all("read", b"") else filter(self._is_listed, ids)
             after = ids[-1]
             await time_slices.take(request)
             request.recheck_rights()
         return visible[:count]
+
+    async def leases(self, after: int, count: int) -> tuple[list[Summary], int | None]:
+        """Returns those leases of `lease_ids` that still exist, and the id after which more may follow."""
+        ids = await self.lease_ids(after, count)
+        return self._request.service.machine.leases.summaries(ids), ids[-1] if len(ids) == count else None
 
     async def _attached_leases(self, after: int) -> list[int]:
         """Returns the ids above `after` of the leases whose keys the caller may read, in order."""
@@ -200,7 +206,7 @@ class Reader:
                 request.recheck_rights()
         return sorted(ids)
 
-    def _is_listed(self, lease: Lease) -> bool:
+    def _is_listed(self, lease_id: int) -> bool:
         """A lease is listed for those who may read one of its keys.
 
         Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no
@@ -208,8 +214,8 @@ class Reader:
         token that it was granted to, which needs to find the leases that it has leaked.
         """
         leases, caller = self._request.service.machine.leases, self._request.caller
-        if caller.may_all("read", b""):
-            return True
+        if (lease := leases.get(lease_id)) is None:
+            return False
         if not lease.keys:
             return leases.owner_of(lease.id) == caller.id
         # The first key nearly always settles it, and is cheaper to check than every permitted range.

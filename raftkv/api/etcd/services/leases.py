@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from raftkv.api.etcd import messages_pb2 as pb
@@ -80,15 +80,23 @@ async def time_to_live(request: Request, message: pb.LeaseTimeToLiveRequest) -> 
 async def list_leases(request: Request, message: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
     """As in etcd, the lease that expires first comes first."""
     await leader_read(request)
-    visible = await Reader(request).leases(0, sys.maxsize)
-    left_ms = request.service.consensus.lease_left_ms
-    by_expiry: list[tuple[float, int]] = []
-    for at in range(0, len(visible), PER_STEP):
-        if at:
-            # Let other requests run between the steps.
-            await time_slices.take_next(request)
+    ids = await Reader(request).lease_ids(0, sys.maxsize)
+    ends: list[float] = []
+    async for step in _in_steps(request, ids):
         # Time passes between the steps, so only absolute times can be compared.
-        now_ms = asyncio.get_running_loop().time() * 1000
-        by_expiry += ((now_ms + (left_ms(lease.id) or 0), lease.id) for lease in visible[at : at + PER_STEP])
-    statuses = [pb.LeaseStatus(ID=signed(lease)) for _, lease in sorted(by_expiry)]
-    return pb.LeaseLeasesResponse(header=header(request.service), leases=statuses)
+        now = asyncio.get_running_loop().time()
+        ends += [now + left_s for left_s in request.service.consensus.leases_left_s(step)]
+    response = pb.LeaseLeasesResponse(header=header(request.service))
+    add = response.leases.add
+    async for step in _in_steps(request, sorted(range(len(ids)), key=ends.__getitem__)):
+        for position in step:
+            add().ID = signed(ids[position])
+    return response
+
+
+async def _in_steps(request: Request, numbers: list[int]) -> AsyncIterator[list[int]]:
+    """Lets other requests run between the steps."""
+    for at in range(0, len(numbers), PER_STEP):
+        if at:
+            await time_slices.take_next(request)
+        yield numbers[at : at + PER_STEP]

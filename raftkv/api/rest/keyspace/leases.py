@@ -19,7 +19,7 @@ from raftkv.api.rest.schemas import leases as schemas
 from raftkv.api.wire.parsing import decoded, lease_of, parse_ttl_ms
 from raftkv.api.wire.responses import Response, json_response, key_lists
 from raftkv.errors import BadRequest, NoSuchLease
-from raftkv.kv.leases import Lease
+from raftkv.kv.leases import Summary
 from raftkv.kv.operations import GrantLease
 from raftkv.service.lock_queue import lock_prefix
 
@@ -81,7 +81,7 @@ async def get_lease(request: Request) -> Response:
     entry = reader.lease(lease)
     if entry is None:
         raise NoSuchLease(f"there is no lease {lease:x}; it may have expired or been revoked")
-    described = _described(request, entry)
+    (described,) = _described(request, [(lease, entry.ttl_ms, entry.keys)])
     return json_response(200, {**described, **key_lists(await reader.lease_keys(lease), "keys")})
 
 
@@ -91,21 +91,23 @@ async def list_leases(request: Request) -> Response:
     await no_body(request)
     request.service.check_leads()
     await read_barrier(request)
-    leases = await Reader(request).leases(request.query.get("cursor", 0), limit)
-    cursor = f"{leases[-1].id:x}" if len(leases) == limit else None
-    described = [_described(request, lease) for lease in leases]
+    leases, last = await Reader(request).leases(request.query.get("cursor", 0), limit)
+    cursor = None if last is None else f"{last:x}"
     name_cluster(request)
-    return json_response(200, schemas.LeasePage(leases=described, next_cursor=cursor))
+    return json_response(200, schemas.LeasePage(leases=_described(request, leases), next_cursor=cursor))
 
 
-def _described(request: Request, lease: Lease) -> schemas.Lease:
-    remaining_ms = request.service.consensus.lease_left_ms(lease.id)
-    return {
-        "id": f"{lease.id:x}",
-        "ttl_ms": lease.ttl_ms,
-        "expires_in_ms": remaining_ms or 0,
-        "keys_total": lease.keys,
-    }
+def _described(request: Request, leases: list[Summary]) -> list[schemas.Lease]:
+    remaining_s = request.service.consensus.leases_left_s([lease for lease, _, _ in leases])
+    return [
+        {
+            "id": f"{lease:x}",
+            "ttl_ms": ttl_ms,
+            "expires_in_ms": round(left_s * 1000) if left_s > 0 else 0,
+            "keys_total": keys,
+        }
+        for (lease, ttl_ms, keys), left_s in zip(leases, remaining_s, strict=True)
+    ]
 
 
 def _lease_id(request: Request) -> int:
