@@ -155,7 +155,6 @@ def _print_change(change: Change, output: str, *, cursors: bool) -> None:
     else:
         position = change.cursor if cursors else change.revision
         print_text(row_line((position, change.type, change.key, _summary(change))))
-    sys.stdout.flush()
 
 
 def _change_json(change: Change) -> dict[str, Any]:
