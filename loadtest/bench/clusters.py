@@ -222,6 +222,8 @@ class EtcdApi(Cluster):
 class Raftkv(EtcdApi):
     """Runs the build that `python` imports, or the source in the directory `source`."""
 
+    _peer_port_offset = 1  # of the port that the other members connect to
+
     def __init__(
         self,
         name: str,
@@ -271,6 +273,7 @@ class Raftkv(EtcdApi):
             yield request(address, "GET", target, tls=self._tls, authorization=authorization).decode()
 
     def _command(self, node: int, data: Path) -> Sequence[str]:
+        peers = [f"{HOST}:{port + self._peer_port_offset}" for port in self.ports]
         deployed = []
         if self._is_deployed:
             (store := data.with_name("store")).mkdir(exist_ok=True)
@@ -285,15 +288,31 @@ class Raftkv(EtcdApi):
         return [
             *(self._python, "-P", "-m", "raftkv", "serve", f"--name=n{node}", f"--data-dir={data}"),
             *(f"--api={self.addresses[node]}", f"--raft={HOST}:{self.ports[node] + 1}"),
-            *(f"--member=n{at}={HOST}:{port + 1},{self._urls[at]}" for at, port in enumerate(self.ports)),
+            *(f"--member=n{at}={peer},{self._urls[at]}" for at, peer in enumerate(peers)),
             *deployed,
         ]
 
 
+class DistantRaftkv(Raftkv):
+    """Its members reach each other through `delay.py`, whose process comes last in `pids`."""
+
+    _peer_port_offset = 2
+
+    def __init__(self, name: str, round_trip_s: float) -> None:
+        super().__init__(name)
+        self._round_trip_s = round_trip_s
+
+    def _start_nodes(self) -> None:
+        super()._start_nodes()
+        routes = (f"{port + self._peer_port_offset}:{port + 1}" for port in self.ports)
+        command = [sys.executable, "-m", "loadtest.bench.delay", str(self._round_trip_s / 2), *routes]
+        self._children.start("delay", command, {"PYTHONPATH": str(programs.ROOT)})
+
+
 class Etcd(EtcdApi):
-    def __init__(self, *, is_deployed: bool = False) -> None:
+    def __init__(self, program: str = "", *, is_deployed: bool = False) -> None:
         super().__init__(cases.ETCD, {cases.ETCD: "grpc"}, is_deployed=is_deployed)
-        self._program = programs.etcd()
+        self._program = program or programs.etcd()
 
     def version(self) -> str:
         return _output(self._program, "--version").split()[2]

@@ -22,7 +22,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from cluster.local import LocalCluster, find_base_port
-from loadtest.bench.processes import cpu_seconds
+from loadtest.bench.processes import cpu_seconds, take_peak_bytes
 from loadtest.bench.results import markdown
 from raftkv.client import SyncClient
 
@@ -300,13 +300,6 @@ def pid_of(cluster: LocalCluster, name: str) -> int:
     if pid is None:
         raise RuntimeError(f"{name} has stopped: {cluster.last_log_lines(name)}")
     return pid
-
-
-def take_peak_bytes(pid: int) -> int:
-    """Returns the process's peak of resident memory, and resets it."""
-    peak_bytes = proc_field(pid, "status", "VmHWM") << 10
-    Path(f"/proc/{pid}/clear_refs").write_text("5")
-    return peak_bytes
 
 
 def proc_field(pid: int, file: str, field: str) -> int:

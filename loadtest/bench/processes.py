@@ -136,6 +136,13 @@ def peak_memory_bytes(pid: int) -> int:
     return int(rest.split()[0]) << 10
 
 
+def take_peak_bytes(pid: int) -> int:
+    """Returns the process's peak of resident memory, and resets it."""
+    peak_bytes = peak_memory_bytes(pid)
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+    return peak_bytes
+
+
 def listens(port: int) -> bool:
     with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
         return True

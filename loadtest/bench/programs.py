@@ -49,6 +49,11 @@ def etcd() -> str:
         raise Unavailable(f"etcd is not installed, and {error}") from error
 
 
+def installed_etcd() -> str:
+    """Returns the etcd that belongs to the installed etcdctl, and needs no build."""
+    return shutil.which("etcd") or etcd()
+
+
 def etcdctl() -> str:
     if installed := shutil.which("etcdctl"):
         return installed

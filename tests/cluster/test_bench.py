@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.bench import cases, parts
+from loadtest.bench import cases, features, growth, parts
 from loadtest.bench.clusters import TIMEOUT_S, Raftkv, running
 from loadtest.bench.results import About, Results
 
@@ -28,6 +28,23 @@ def test_failover_is_measured_and_leaves_no_data(run: parts.Run, monkeypatch: py
     assert run.results.failed() == []
     assert run.results.median(cases.FAILOVER, cases.DURATION, cases.GRPC)
     assert list(run.directory.iterdir()) == [run.path]
+
+
+@pytest.mark.soak
+def test_a_feature_is_measured_with_distant_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(features, "READ_KEYS", 10)
+    with features.Setup(tmp_path) as setup:
+        sides = features.batch_of_gets(setup, is_distant=True)
+        (durations,) = features.take_rounds(sides, features.DURATION, rounds=1)
+    assert min(durations) >= features.ROUND_TRIP_S  # Load can only add to the proxy's delay.
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.soak
+def test_growth_is_measured(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    growth.run(tmp_path, "kv list", rounds=1, sizes=(10, 100))
+    name, *figures = capsys.readouterr().out.splitlines()[-1].strip("| ").split(" | ")
+    assert (name, [" to " in each for each in figures]) == ("kv list", [True] * len(growth.FIGURES))
 
 
 @pytest.mark.soak

@@ -35,6 +35,8 @@ def parse(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Parse:
         ("", {"is_whole": True, "rounds": 6}),
         ("--bars", {"parts": ["requests"], "is_whole": False}),
         ("--quick", {"parts": ["requests"], "rounds": 3, "minutes": 0}),
+        ("--features", {"features": "", "growth": None}),
+        ("--growth import", {"features": None, "growth": "import"}),
         ("--watch", {"parts": ["jobs"]}),
         ("--matrix", {"parts": ["idle", "failover", "requests"]}),
         ("--matrix put", {"parts": ["requests"]}),
