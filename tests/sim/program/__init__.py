@@ -23,7 +23,8 @@ The modules:
                       slow_operator.py; slow_mutants.py has their bugs
     recovery_world.py a recovered cluster, or a copy, beside the machines of the old one
     history_world.py  rolled-back and wiped disks (`--histories`), with the oracle of history_oracle.py
-                      history_members.py has the members that disagree in those runs, and their oracle
+                      history_members.py has the members that disagree in those runs, and their oracle;
+                      history_copies.py has their nightly copies and tokens
     retry_world.py    writes that are repeated for days, under long-lived idempotency keys (`--retries`)
     queue_world.py    producers and workers of a queue, through one fault after another (`--queues`)
     sites_world.py    priorities, a distant voter, changes of role, and rehearsals of a recovery (`--sites`)

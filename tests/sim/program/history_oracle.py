@@ -54,13 +54,14 @@ class HistoryOracle:
         if node.core.membership.cluster != self.cluster:
             self.cluster, self.machine = node.core.membership.cluster, node.engine.machine.copy()
             self.first_items = items_of(self.machine)
-            self._note_state()
+            self._note_state(is_restored=True)
         for index in range(self.machine.applied_index + 1, node.core.last_applied + 1):
             assert index >= node.core.first_index
             apply_entry(self.machine, index, node.wal[index - node.core.first_index][0])
             self._note_state()
 
-    def _note_state(self) -> None:
+    def _note_state(self, *, is_restored: bool = False) -> None:
+        self._world.copies.note(self.machine, is_restored=is_restored)
         self._existed_at.setdefault(_state_of(self.cluster, self.machine), self._world.scheduler.now)
         self.revisions[self.machine.applied_index] = self.machine.revision
         self.hashes[self.machine.applied_index] = self.machine.state_hash
