@@ -187,9 +187,9 @@ class Copies:
         self._add(Copy(manifest, now if self._leads_to(State.of(manifest), now) else State.of(manifest)))
         if has_succeeded != self._has_latest():
             raise Violation("wrong exit code", f"the copy {name} {'passed' if has_succeeded else 'failed'}")
-        if all(self._leads_to(each.known, now) for each in self._copies):
-            if self._restored_tokens(manifest) != self._facts[now].valid:
-                raise Violation("locked out", f"{name} does not have the tokens of its download")
+        is_current = all(self._leads_to(each.known, now) for each in self._copies)
+        if is_current and self._restored_tokens(manifest) != self._facts[now].valid:
+            raise Violation("locked out", f"{name} does not have the tokens of its download")
 
     def _copy_from_store(self) -> None:
         """It may be unreachable, suspended or ambiguous."""
