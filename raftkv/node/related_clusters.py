@@ -15,8 +15,7 @@ from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention, horizon
 from raftkv.backup.layout.damage import NO_END
 from raftkv.backup.layout.lineage import Fork
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading.survey import Relation
-from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.survey import Relation, read_survey
 from raftkv.backup.status import RelatedBackup, RestoreSource
 from raftkv.errors import RaftkvError
 from raftkv.model import Membership

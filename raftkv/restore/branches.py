@@ -13,17 +13,17 @@ from raftkv.backup.reading.survey import Relation, Survey
 from raftkv.backup.reading.timeline import Timeline
 
 
-def describe_branches(survey: Survey[Timeline], cluster: str) -> str:
+def describe_branches(survey: Survey, cluster: str) -> str:
     """Says why the cluster's backups may not have the latest state in their store, or returns ""."""
-    own, ancestors, found = survey.backup(cluster), survey.lineage(cluster) - {cluster}, list[str]()
-    for other, relation, _ in survey.branches(cluster, ancestors, own.last_revision, found.append, own):
+    found: list[str] = []
+    for other, relation, _ in survey.branches_of(cluster, found.append):
         found.append(f"cluster {other} {relation.value} (--cluster {other})")
     if not found:
         return ""
     return (
         f"the backup of cluster {cluster} may be missing writes: {'; '.join(found)}. Use the cluster that "
         "your clients use, or omit --cluster to follow restores. Delete the backups of an abandoned one with "
-        f"`raftkv backup remove-cluster ID {own.store.options}`"
+        f"`raftkv backup remove-cluster ID {survey.backup(cluster).store.options}`"
     )
 
 

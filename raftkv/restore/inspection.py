@@ -8,8 +8,7 @@ from raftkv.backup.buckets.bucket import RECORD
 from raftkv.backup.layout.markers import load_move
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import BackupHistory, Target
-from raftkv.backup.reading.survey import Survey
-from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.survey import Survey, read_survey
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.reading.tokens import staleness_of
 from raftkv.backup.tiered.objects import parse_part_name
@@ -53,23 +52,22 @@ def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", inst
         return Inspection(store.options, found)
 
 
-def _branches_of(survey: Survey[Timeline], cluster: str) -> list[str]:
+def _branches_of(survey: Survey, cluster: str) -> list[str]:
     """Raises RaftkvError if a plan that matters can't be read."""
     for fork in survey.forks(cluster):
         if error := survey.facts[fork.cluster].plan_error:
             raise error
-    own, ancestors = survey.backup(cluster), survey.lineage(cluster) - {cluster}
-    return [each.cluster for each in survey.branches(cluster, ancestors, own.last_revision, own=own)]
+    return [each.cluster for each in survey.branches_of(cluster, lambda _: None)]
 
 
-def _check_store(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[str]:
+def _check_store(store: BackupStore, survey: Survey, *, has_backups: bool) -> Iterator[str]:
     if store.id() is not None:
         yield from _unfinished_copies(store, survey, has_backups=has_backups)
     elif not has_backups and store.bucket.load(RECORD) is not None:
         yield f"the list of clusters in {store.url} is damaged"
 
 
-def _unfinished_copies(store: BackupStore, survey: Survey[Timeline], *, has_backups: bool) -> Iterator[str]:
+def _unfinished_copies(store: BackupStore, survey: Survey, *, has_backups: bool) -> Iterator[str]:
     """A move and a new mirror copy all offloaded values first, and only then does the store list the cluster.
     Beside a backup, values alone mean nothing, because a restore that has not finished leaves them too."""
     names = store.bucket.names("")
@@ -86,7 +84,7 @@ def _unfinished_copies(store: BackupStore, survey: Survey[Timeline], *, has_back
             )
 
 
-def _clusters_with_backups(store: BackupStore, survey: Survey[Timeline], instance: str) -> list[str]:
+def _clusters_with_backups(store: BackupStore, survey: Survey, instance: str) -> list[str]:
     return [
         cluster
         for cluster in survey.stored

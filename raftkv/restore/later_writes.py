@@ -21,8 +21,7 @@ from typing import NamedTuple
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.histories import History, precedes
-from raftkv.backup.reading.survey import Relation
-from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.survey import Relation, read_survey
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import RaftkvError, without_credentials
 from raftkv.model import StoreIdentity, StoreList

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Target, choose_cluster
-from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.survey import read_survey
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import BadRequest, MissingDriver, RaftkvError, StoreUnavailable
 from raftkv.restore.branches import advice

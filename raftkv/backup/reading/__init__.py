@@ -6,5 +6,5 @@ histories.py      which of a cluster's backups precede which, and whether there 
 replay.py         chooses a snapshot, and applies the log after it
 tokens.py         finds the latest tokens, so that revoked ones stay revoked
 changes.py        finds the revisions that changed given keys
-survey.py         which of a store's clusters is current; `survey_reader.py` reads the facts
+survey.py         which of a store's clusters is current
 """

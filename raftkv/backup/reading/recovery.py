@@ -31,8 +31,7 @@ from raftkv.backup.reading.changes import Changes
 from raftkv.backup.reading.histories import History, Point, precedes
 from raftkv.backup.reading.moments import AmbiguousTime, NotRestorable, RestorePoint, text_of
 from raftkv.backup.reading.replay import Base, Replay, Replayer, Reporter, StepProgress
-from raftkv.backup.reading.survey import Survey
-from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.survey import Survey, read_survey
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.reading.tokens import Download, staleness_of, tokens_at
 from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMissing
@@ -189,7 +188,7 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
     )
 
 
-def _describe(survey: Survey[Timeline], backup: Timeline) -> str:
+def _describe(survey: Survey, backup: Timeline) -> str:
     extent = f"until {text_of(backup.last_time_ms)}" if backup.has_writes and backup.last_time_ms else "empty"
     return f"{backup.cluster} ({extent})" + (" (a copy)" if survey.originals(backup.cluster) else "")
 

@@ -1,4 +1,4 @@
-"""Says which of the clusters in a store is current, and how the others relate to it. PURE.
+"""Says which of the clusters in a store is current, and how the others relate to it. Blocks.
 
 A restore or a recovery creates a cluster with a new ID. Normally that is a *successor*, which replaces its
 *predecessor*. A *copy* (`--copy`) instead runs alongside its *original*. Members that all start on empty
@@ -9,21 +9,23 @@ The order of `histories.py` extends across a restore: a cluster *precedes* its s
 its backups (`Survey.precedes`). A reader gets the cluster that all others precede (`defaults`), or must name
 one. Related clusters that don't precede it are its `branches`. A restore discards their writes only with
 consent, a check fails on them, `--auto-restore` waits, and a running cluster raises an alarm.
-
-`survey_reader.py` reads the facts, each of them once.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
-from functools import cached_property
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from functools import cache, cached_property, partial
+from typing import NamedTuple
 
-from raftkv.backup.layout.lineage import Fork
+from raftkv.backup.layout.lineage import Fork, automatic_fork, original_of
+from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.histories import History, precedes
+from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import RaftkvError
+from raftkv.storage.snapshot.codec import time_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,24 +48,6 @@ class ClusterFacts:
         return not (self.error or self.plan_error)
 
 
-class Backup(Protocol):
-    """The facts that are too costly to read for every cluster. Each may raise RaftkvError."""
-
-    @property
-    def histories(self) -> Sequence[History]: ...
-    @property
-    def last_revision(self) -> int: ...
-    @property
-    def last_time_ms(self) -> int: ...
-    @property
-    def has_writes(self) -> bool: ...
-    @property
-    def peer_addresses(self) -> frozenset[str]: ...
-
-
-_Backup = TypeVar("_Backup", bound=Backup)
-
-
 class Relation(Enum):
     SUCCESSOR = "is a successor of this one"
     SIBLING = "is another replacement of the same cluster"
@@ -78,12 +62,12 @@ class Branch(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Survey(Generic[_Backup]):
+class Survey:
     """One view of a store. Damage to a cluster's backups fails only the answers that depend on them."""
 
     stored: Sequence[str]  # the clusters that the store lists
     facts: Mapping[str, ClusterFacts]  # It has a default for any other cluster.
-    backup: Callable[[str], _Backup]
+    backup: Callable[[str], Timeline]  # for the facts that are too costly to read for every cluster
 
     @property
     def is_settled(self) -> bool:
@@ -183,7 +167,7 @@ class Survey(Generic[_Backup]):
         ancestors: Collection[str],
         revision: int,
         on_unreadable: Callable[[str], None] = lambda _: None,
-        own: Backup | None = None,
+        own: Timeline | None = None,
     ) -> Iterator[Branch]:
         """Yields the clusters that may have writes which `cluster` lacks at `revision`. It need not be in
         this store. Those that its operator may have given up are considered only with `own`, its backup."""
@@ -194,8 +178,15 @@ class Survey(Generic[_Backup]):
             except RaftkvError as error:
                 on_unreadable(f"cluster {other} may have later writes, but its backup can't be read: {error}")
 
+    def branches_of(self, cluster: str, on_unreadable: Callable[[str], None]) -> Iterator[Branch]:
+        """Like `branches`, for the latest backup of a cluster in this store. Raises like `lineage`."""
+        own = self.backup(cluster)
+        return self.branches(
+            cluster, self.lineage(cluster) - {cluster}, own.last_revision, on_unreadable, own
+        )
+
     def _branch(
-        self, other: str, cluster: str, ancestors: Collection[str], revision: int, own: Backup | None
+        self, other: str, cluster: str, ancestors: Collection[str], revision: int, own: Timeline | None
     ) -> Branch | None:
         if other in ancestors and own is None and not self._fork_from(other, cluster):
             return None
@@ -221,3 +212,42 @@ class Survey(Generic[_Backup]):
         if own is not None and ancestors and not branch.is_automatic:
             return branch if self.backup(other).last_time_ms > own.last_time_ms else None
         return branch
+
+
+def read_survey(store: BackupStore, forks: Mapping[str, Fork] | None = None) -> Survey:
+    """`forks` stand in for plans that are gone. Raises RaftkvError only if the store's list of clusters can't
+    be read."""
+    stored, backup = store.clusters(), cache(partial(Timeline, store))
+    facts = defaultdict[str, ClusterFacts](ClusterFacts)
+    named = list(stored)
+    for cluster in named:  # The list grows during the loop.
+        if cluster not in facts:
+            found = facts[cluster] = _read_facts(store, cluster, backup if cluster in stored else None)
+            named += [*found.predecessors, *([found.fork.cluster] if found.fork else [])]
+    for cluster, fork in (forks or {}).items():
+        facts[cluster] = replace(facts[cluster], fork=facts[cluster].fork or fork)
+    return Survey(stored, facts, backup)
+
+
+def _read_facts(store: BackupStore, cluster: str, read: Callable[[str], Timeline] | None) -> ClusterFacts:
+    try:
+        facts = ClusterFacts(fork=automatic_fork(store, cluster))
+    except RaftkvError as error:
+        facts = ClusterFacts(plan_error=error)
+    try:
+        facts = replace(facts, original=original_of(store, cluster))
+        if read is None:
+            return facts
+        backup = read(cluster)
+        snapshots = backup.catalogue.snapshots
+        return replace(
+            facts,
+            predecessors=tuple(backup.predecessors()),
+            has_backups=bool(snapshots or backup.catalogue.log),
+            histories=backup.histories,
+            as_of_ms=backup.as_of_ms,
+            newest_ms=max([backup.as_of_ms, *(time_of(each.snapshot) for each in snapshots)]),
+            is_pinned=any(each.pinned for each in snapshots),
+        )
+    except RaftkvError as error:
+        return replace(facts, error=error)

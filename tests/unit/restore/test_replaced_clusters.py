@@ -12,7 +12,7 @@ from raftkv.backup.layout.lineage import copy_fork, mark_copy
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
-from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.survey import read_survey
 from raftkv.errors import StoreUnavailable
 from raftkv.node.related_clusters import RETRY_S, RelatedClusters
 from tests.unit.backup_samples import TIME_MS

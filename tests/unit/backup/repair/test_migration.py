@@ -12,7 +12,7 @@ from cluster.commands.backups import status as backup_status
 from raftkv.backup.layout.markers import Loss, MoveRecord, load_move, save_move, successor_of
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.reading.recovery import Target, recover
-from raftkv.backup.reading.survey_reader import read_survey
+from raftkv.backup.reading.survey import read_survey
 from raftkv.backup.repair import migration
 from raftkv.backup.repair.maintenance import POLL_S
 from raftkv.backup.status import MoveStatus
