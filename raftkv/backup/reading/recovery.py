@@ -237,8 +237,8 @@ class BackupHistory(Timeline):
         if recovered.snapshot is not None and (omitted := " or ".join(recovered.snapshot.omitted)):
             self._report(f"WARNING: an older raftkv command saved this backup, without any {omitted}")
         machine, tokens_index = recovered.machine, target.tokens_index or view.last_index
-        is_partial = recovered.target.to_revision is not None
-        tokens = self._tokens(view, Download.of(machine), tokens_index, machine, ends_inside_entry=is_partial)
+        state, is_partial = Download.in_machine(machine), recovered.target.to_revision is not None
+        tokens = self._tokens(view, state, tokens_index, machine, ends_inside_entry=is_partial)
         revoked = machine.tokens.replace(tokens.table())
         if revoked:
             self._report(f"tokens: {revoked} that were revoked since stay revoked")

@@ -55,7 +55,7 @@ def tokens_at(
     problem = _replay_tokens(timeline, machine, index, last) if lacks_commands else ""
     if not problem and timeline.end_is_unknown:
         problem = f"{timeline.cluster}.log, the newest part of the log, is lost or damaged"
-    tokens = replace(Download.of(machine), index=last)
+    tokens = replace(Download.in_machine(machine), index=last)
     if not timeline.catalogue.log:
         tokens = _with_downloads(timeline, tokens)
         problem = (
@@ -163,7 +163,7 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
     warning: str = ""  # why the snapshot beside it may be older than its time says
 
     @classmethod
-    def of(cls, machine: Machine) -> Download:
+    def in_machine(cls, machine: Machine) -> Download:
         return cls(index=machine.applied_index, epochs=machine.epochs, records=_records_of(machine.tokens))
 
     @classmethod

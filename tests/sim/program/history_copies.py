@@ -7,7 +7,7 @@ automatic restore, after which older disks return.
 - A restore yields a state that every copy leads to, and so the live history, or else it stops.
 - It doesn't stop while the copies lead to one state, and a copy that leaves it without one fails.
 - No prune deletes the last copy of a history.
-- No token works that was revoked in the restored history, and a rotation doesn't lock the administrator out.
+- No token works that the restored history has revoked or never had, and a rotation locks nobody out.
 
 The oracle knows each committed state's parent, so it doesn't rely on how the product orders backups.
 """
@@ -29,7 +29,7 @@ from cluster.backups import latest
 from cluster.commands.backups import download, snapshot_sources
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.reading import histories, survey, tokens
+from raftkv.backup.reading import survey, timeline, tokens
 from raftkv.backup.reading.recovery import Target, read_history, recover
 from raftkv.backup.repair import check
 from raftkv.client import ClientError
@@ -98,7 +98,7 @@ class ServedSnapshot:
         return self.files.read_chunk(name, number)
 
     def token_table(self) -> bytes:
-        return msgspec.msgpack.encode(tokens.Download.of(self._world.oracle.machine))
+        return msgspec.msgpack.encode(tokens.Download.in_machine(self._world.oracle.machine))
 
     def status(self, *_: Any, **__: Any) -> dict[str, Any]:
         sources = map(asdict, self._world.leader.raft._stores._related[0].sources)
@@ -280,8 +280,10 @@ class Copies:
             revoked = set().union(*(self._facts[each.state].revoked for each in later_than(copy)))
             if copy in ends:
                 revoked |= self._facts[copy.known].revoked
-            if revived := self._restored_tokens(copy.manifest) & revoked:
-                raise Violation("revived token", f"{copy.manifest.id} restores {sorted(revived)}")
+            for token in sorted(self._restored_tokens(copy.manifest)):
+                holders = (state for state, facts in reversed(self._facts.items()) if token in facts.valid)
+                if token in revoked or not any(self._leads_to(copy.state, each) for each in holders):
+                    raise Violation("wrong token", f"{copy.manifest.id} restores {token}")
 
 
 class TokenRotation(Role):
@@ -302,7 +304,7 @@ MUTANTS = (
     Mutant(
         "highest-index-is-latest",
         "a directory restores the copy that is furthest in the log, whatever its history",
-        (Edit(histories, "histories_of", "if precedes(backup, each)", ""),),
+        (Edit(timeline, "histories_of", "if precedes(backup, each)", ""),),
     ),
     Mutant(
         "prune-trusts-the-clock",

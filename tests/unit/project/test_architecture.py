@@ -392,7 +392,7 @@ RECEIVERS = {
     "accepts_uploads",
     "service.watches": "follow",
     "machine": "check_after check_has_history check_readable check_started compacted_revision is_retained "
-    "is_starting may_be_overtaken usage_by_client values_status",
+    "in_machine is_starting may_be_overtaken usage_by_client values_status",
 }
 
 

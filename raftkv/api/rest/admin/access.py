@@ -252,7 +252,7 @@ async def list_tokens(request: Request) -> Response:
     body = schemas.TokenList(revision=machine.revision, tokens=visible)
     if request.query.get(TABLE.name):
         request.caller.check_cluster()  # as for a snapshot, which has the same hashes
-        body["table"] = base64.b64encode(msgspec.msgpack.encode(Download.of(machine))).decode()
+        body["table"] = base64.b64encode(msgspec.msgpack.encode(Download.in_machine(machine))).decode()
     return json_response(200, body)
 
 

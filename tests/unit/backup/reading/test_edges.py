@@ -127,7 +127,7 @@ def test_a_download_revokes_the_tokens_that_it_did_not_see_but_no_user() -> None
     for name, kind in {"valid": Token, "revoked": Token, "user": User}.items():
         machine.tokens.set(kind(name, name, (), b"", b"", (1, 1, 1), 0))
 
-    table = Download.of(machine).only_ids(("valid",)).table()
+    table = Download.in_machine(machine).only_ids(("valid",)).table()
 
     assert [token.id for token in table] == ["user", "valid"]
 
@@ -138,7 +138,7 @@ def test_a_download_never_makes_room_for_the_bootstrap_token(role: str | None) -
     if role is not None:
         machine.tokens.set(Token("old", "old", (Grant(role),), b"", b"", (1, 1, 1), 0))
 
-    table = Download.of(machine).only_ids(("later",)).table()
+    table = Download.in_machine(machine).only_ids(("later",)).table()
 
     assert (list(table), table.has_tokens, table.accepts_bootstrap_token) == ([], True, False)
 

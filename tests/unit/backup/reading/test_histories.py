@@ -198,7 +198,7 @@ def test_a_download_of_another_history_revives_no_token(has_older_record: bool) 
     live.apply(RevokeToken(revoked.id))
     latest, abandoned = live.copy("live"), first.copy("abandoned", 9, code=1)
     if has_older_record:  # as 0.11.0 leaves a directory
-        store, last = store_at("nightly"), tokens.Download.of(first.machine)
+        store, last = store_at("nightly"), tokens.Download.in_machine(first.machine)
         store.bucket.remove([name for name in store.bucket.names("") if name.endswith(".download")])
         record = tokens._SharedDownload(time_ms=1, index=last.index, records=last.records)
         store.save(f"{A}.download", record, None)
