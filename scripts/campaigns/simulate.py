@@ -14,7 +14,7 @@ With --program, all of `raftkv serve` and its clients do (tests/sim/program).
     simulate.py --program --stores        move, lose, fill and damage the store and its mirror
     simulate.py --program --slow          keep links, disks and name lookups slow for the whole run
     simulate.py --program --recovery      recover a cluster or copy it, and bring its old machines back
-    simulate.py --program --histories     roll back or wipe all disks, during store outages and elections
+    simulate.py --program --histories     roll back some or all disks, during store outages and elections
     simulate.py --program --retries       repeat writes for days, through crashes and a restore
     simulate.py --program --queues        run a work queue through faults, a full quota and a restore
     simulate.py --program --sites         priorities, a distant voter, demotions, and rehearsed recoveries

@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -73,11 +75,20 @@ def test_a_restore_warns_if_the_leader_died_while_it_sent_a_destroyed_register_a
     assert "1 restores of a half-repaired log" in result.stdout, "find a new seed"
 
 
-def test_a_gap_that_an_earlier_snapshot_covers_costs_only_its_own_restore_points() -> None:
-    result = simulate("--backups", "--start", "810131", "--seeds", "1")
+@pytest.mark.parametrize(("begins_at", "is_excused"), [(20, True), (21, False)])
+def test_a_gap_that_an_earlier_snapshot_covers_costs_only_its_own_restore_points(
+    begins_at: int, is_excused: bool
+) -> None:
+    """Such a gap is never an open one. The window begins at entry 5, and the backlog overflowed up to 20."""
+    span = SimpleNamespace(begin=SimpleNamespace(index=begins_at), end=SimpleNamespace(index=30))
+    world = Mock(damaged=[], claimed=30, had_gap=False, overflowed_index=20, counts=Counter())
+    world.spans.return_value, world._last_before_window.return_value = [span], 5
 
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "1 windows checked" in result.stdout, "find a new seed"
+    with patch("tests.sim.backups.BackupStore") as store:
+        store.return_value.catalogue.return_value.log = ["one chain"]
+        BackupWorld.check_window(world)
+
+    assert world._require.call_args.args[0] == is_excused
 
 
 @pytest.mark.parametrize(("idle_ms", "window_begins_at"), [(-1, 1), (0, 2)])

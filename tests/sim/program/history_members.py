@@ -264,6 +264,7 @@ MUTANTS = (
         "members-ignore-epochs",
         "a member with another history takes the leader's log for its own",
         (Edit(history_comparison, "find_difference", "None not in epochs and", "False and"),),
+        seed=1,
     ),
     Mutant(
         "one-member-stops-another",
@@ -276,11 +277,13 @@ MUTANTS = (
                 "opposing",
             ),
         ),
+        seed=1,
     ),
     Mutant(
         "strangers-are-heard",
         "two members with different histories elect a leader together",
         (Edit(links.Links, "_on_message", "peer.name in rollback.histories.strangers", "False"),),
+        seed=5,
     ),
     Mutant(
         "abandoned-watermarks-count",
@@ -293,16 +296,19 @@ MUTANTS = (
                 "histories.opposing_majority()",
             ),
         ),
+        seed=1,
     ),
     Mutant(
         "divergence-is-only-an-alarm",
         "a member whose state a majority contradicts stays in service",
         (Edit(agreement.Agreement, "_compare", "if not self.contradiction:", "if False:"),),
+        seed=2,
     ),
     Mutant(
         "contradicted-member-serves-stale-reads",
         "only the read barrier checks for a contradiction",
         (Edit(raft_node.RaftNode, "check_formed", "self.engine.agreement.contradiction", "False"),),
+        seed=2,
     ),
     Mutant(
         "contradicted-member-leads",
@@ -311,6 +317,7 @@ MUTANTS = (
             Edit(engine.Engine, "_advance", "self.agreement.is_newly_contradicted", "False"),
             Edit(agreement.Agreement, "contradict", "may_campaign = False", "may_campaign = True"),
         ),
+        seed=13,
     ),
 )
 read_sources(MUTANTS)
