@@ -144,7 +144,7 @@ class Copies:
         if world.plot.has_values or leader is None or leader.core.membership.cluster != world.oracle.cluster:
             return
         self._path.mkdir(exist_ok=True)
-        self._copy_through_node(is_fresh=self._served is None or not from_store or rng.random() < 0.8)
+        self._copy_through_node(is_fresh=self._served is None or not from_store or rng.random() < 0.6)
         if from_store and rng.random() < 0.4:
             self._copy_from_store()
         if rng.random() < 0.4:
@@ -219,6 +219,10 @@ class Copies:
         if world.plot.has_values or self._rng.random() < 0.7:
             return
         world.counts["older disks after a restore"] += 1
+        if not (self._copies and self._has_latest()):  # The operator has followed the advice.
+            self.place.destroy()
+            self._copies, self._store = [], BackupStore(with_keys(self.place, ()))
+        self.spend_a_night(from_store=False)
         world._end_all()
         for node in world.nodes.values():
             shutil.copytree(node.directory, node.directory.with_suffix(".copy"))
