@@ -351,6 +351,7 @@ MUTANTS = (
         "node-lists-only-token-ids",
         "a download through a node revokes the old administrator's token, and lacks the new one",
         (Edit(snapshot_sources._NodeSnapshots, "tokens", "precedes(snapshot, current)", "False"),),
+        seed=2,
     ),
 )
 read_sources(MUTANTS)
