@@ -111,7 +111,7 @@ class Rest(Protocol):
                         yield Response({"items": [_item(item)]})
                     case {"code": "key_not_found"} as problem:
                         yield rejection(problem)
-                    case {"code": "request_timeout"}:  # A fault has held up the body.
+                    case {"code": "request_timeout"} | {"location": _}:  # A held-up body, or a redirect.
                         return
                     case problem:
                         yield failure(problem)
