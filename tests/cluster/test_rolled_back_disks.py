@@ -57,6 +57,7 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         assert (verified.exit_code, "another history" in verified.stderr) == (1, True)
         downloaded = backup("download", "latest", str(tmp_path / "download"), "-o", "json")
         assert "another history" in json.loads(downloaded.stdout)["stale"]
+        assert "use --from" in operator.run("snapshot", "prune", "--yes", "--keep=1", code=2)
 
         restart("--snapshots", (tmp_path / "empty").as_uri())
         wait_until(lambda: cluster.status("n1")["archive"]["uploads"])
