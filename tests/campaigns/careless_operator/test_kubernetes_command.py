@@ -647,6 +647,16 @@ def test_a_paused_upgrade_stops_only_a_plan_that_needs_the_old_release_to_join(l
         check_recovered(world)
 
 
+def test_a_member_is_repaired_in_a_paused_upgrade_if_another_keeps_the_old_release():
+    world = Simulation(updateStrategy={"rollingUpdate": {"partition": 2}})
+    world.statefulset["status"] = {"currentRevision": "old", "updateRevision": "new"}
+    for pod in world.pods[:2]:
+        node_container(world.objects[f"pod/{pod}"])["image"] = "raftkv:old"
+    world.lose("damaged", 0)
+    recover(world)
+    check_recovered(world)
+
+
 def test_a_member_that_does_not_catch_up_points_to_the_old_data(monkeypatch):
     world, _ = strike("member damaged")
     monkeypatch.setattr(world, "_pending", lambda _: world.pods[:1])
