@@ -86,7 +86,9 @@ class HelperPods:
         if pod["status"].get("podIP"):  # A pod's network is created only after its volumes are mounted.
             return ""
         obstacle = self._watcher.obstacle_of(pod)
-        if is_needed and obstacle and not _is_fault_of(volume, obstacle):
+        if not pod["spec"].get("nodeName") and self._watcher.has_lost_machine(volume):
+            obstacle = "its machine no longer exists"
+        elif is_needed and obstacle and not _is_fault_of(volume, obstacle):
             raise Rejected(
                 f"the volume of {member} may be intact, but no pod can start to examine it: {obstacle}\n"
                 "Uncordon its machine, or remove that obstacle. If the volume is lost, "

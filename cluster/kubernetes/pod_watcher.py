@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
@@ -45,6 +45,17 @@ class PodWatcher:
         if is_terminating(pod) and disruption.get("reason") == "DeletionByTaintManager":
             return str(disruption["message"])
         return ""
+
+    def has_lost_machine(self, volume: str) -> bool:
+        """Whether the PersistentVolume is known to be tied to a machine or zone that no longer exists. Only
+        the values of labels are compared, because their names depend on the storage driver."""
+        with suppress(Denied):
+            for each in self.kubectl.get(f"persistentvolume/{volume}"):
+                terms = each["spec"].get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms")
+                machines = [node["metadata"].get("labels", {}).values() for node in self.kubectl.get("node")]
+                if terms and machines:
+                    return not any(_may_match(term, labels) for term in terms for labels in machines)
+        return False
 
     def eviction_of(self, pod: Object) -> str:
         """Returns Kubernetes' reason for evicting the pod, or "". Events outlast the pod."""
@@ -122,6 +133,11 @@ def describe(pod: Object | None) -> str:
     return str(
         next(filter(None, (each.get("message") or each.get("reason") for each in details)), status["phase"])
     )
+
+
+def _may_match(term: Object, labels: Collection[str]) -> bool:
+    rules = term.get("matchExpressions", ())
+    return all(set(labels) & set(rule["values"]) for rule in rules if rule["operator"] == "In")
 
 
 def _condition(manifest: Object, kind: str) -> Object:

@@ -591,6 +591,38 @@ def test_a_volume_that_no_machine_has_is_lost(message):
 
 
 @pytest.mark.parametrize(
+    ("labels", "is_lost"),
+    [
+        ({"local/node": "another"}, True),
+        ({"local/node": "home"}, False),
+        ({"kubernetes.io/hostname": "home"}, False),  # Its storage driver has yet to label it.
+        (None, False),  # The operator may not list machines.
+    ],
+)
+def test_a_taint_elsewhere_does_not_hide_that_a_machine_was_deleted(labels, is_lost):
+    world, _ = strike("quorum broken")
+    leave_unscheduled(world, f"0/2 nodes are available: {ELSEWHERE}, 1 node(s) had untolerated taint(s).")
+    terms = [{"matchExpressions": [{"key": "local/node", "operator": "In", "values": ["home"]}]}]
+    get = world.get
+
+    def get_outside_of_namespace(*names):
+        if names[0].startswith("persistentvolume/"):
+            return [{"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}}]
+        if names != ("node",):
+            return get(*names)
+        if labels is None:
+            raise Denied("forbidden")
+        return [{"metadata": {"labels": each}} for each in ({"role": "control-plane"}, labels)]
+
+    world.get = get_outside_of_namespace
+    if is_lost:
+        recover(world)
+        check_recovered(world)
+    else:
+        rejected(world, "may be intact")
+
+
+@pytest.mark.parametrize(
     ("messages", "is_lost"),
     [
         (['MountVolume.SetUp failed for volume "{}" : no such device'], True),
