@@ -34,7 +34,7 @@ from raftkv.system.durations import format_duration
 ETCD = "After the first write or watch through the etcd API, the default becomes"
 # Details that would make the help of a flag too long.
 NOTES = {
-    "value_bytes_max": "At 1MiB, whether set explicitly or by default, transactions, batches and the "
+    "value_bytes_max": "While this setting is 1MiB, there is one exception: transactions, batches and the "
     f"etcd API accept values of up to {ETCD_VALUE_BYTES_MAX / (1 << 20)} MiB.",
     "transaction_operations_max": "Equivalent to `--max-txn-ops` in etcd.",
     "transaction_keys_max": "Only the comparisons and the selected branch are counted. Revision comparisons "
