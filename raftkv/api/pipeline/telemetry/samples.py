@@ -158,7 +158,7 @@ def _readiness_samples(service: KVService, status: NodeStatus) -> Iterable[Sampl
         help = (
             "1 for the reason that this node is not ready: stopping, other_members (cluster not yet "
             "formed), leader (no known leader), catching_up, disk (disk stalled), certificate (certificate "
-            "expired), state_diverged, first_token, or leader_url (requests cannot be forwarded)."
+            "expired), state_diverged or first_token."
         )
         yield _gauge("not_ready", help, reason == problem, reason=reason)
 
