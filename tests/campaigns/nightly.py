@@ -10,6 +10,7 @@ copy must also have the write that preceded its round.
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import random
 import shutil
@@ -27,7 +28,9 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import click
+from click.testing import CliRunner
 
+from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import ClientError, SyncClient
 from tests.campaigns.stores import new_store, store_option
@@ -36,12 +39,20 @@ from tests.support.waiting import HANG_S, wait_until
 KEYS = 500
 WRITERS = 2
 WRITE_PAUSE_S = 0.02
-ELECTION_DELAY_S_MAX = 15.0  # about the duration of a round, so that an election can meet any of its commands
+ELECTION_DELAY_S_MAX = 5.0  # about the duration of a round, so that an election can meet any of its commands
 ROUNDS_PER_DRILL = 10
 ROUNDS_PER_RESTORE = 80
 COMMAND_S_MAX = 600
 # On a busy machine, the default timeouts would add elections that no seed can repeat.
 STEADY = ("--election-timeout-ms-min=3000", "--election-timeout-ms-max=4000")
+# Imports take nine tenths of a command's time, so each is forked from a process that has done them.
+PROCESSES = multiprocessing.get_context("forkserver")
+PRELOADED = ["cluster.cli", "cluster.commands.backups.backup", "tests.campaigns.stores"]
+
+
+def run_command(words: list[str], environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
+    result = CliRunner().invoke(cli, words, env=environment, catch_exceptions=False)
+    return subprocess.CompletedProcess(words, result.exit_code, result.stdout, result.stderr)
 
 
 class Site:
@@ -69,14 +80,8 @@ class Site:
         access |= {
             f"RAFTKV_CEPH_{name.upper()}": value for name, value in parse_qsl(urlsplit(self.store).query)
         }
-        return subprocess.run(
-            [sys.executable, "-m", "raftkv", *map(str, arguments)],
-            env={**os.environ, **access},
-            capture_output=True,
-            text=True,
-            timeout=COMMAND_S_MAX,
-            check=False,
-        )
+        with PROCESSES.Pool(1) as pool:
+            return pool.apply_async(run_command, ([*map(str, arguments)], access)).get(COMMAND_S_MAX)
 
     def night(self, number: int) -> Iterator[str]:
         """Runs the job once, and yields what went wrong."""
@@ -168,6 +173,7 @@ def run_rounds(site: Site, rounds: int, rng: random.Random) -> Counter[str]:
 @click.option("--rounds", type=click.IntRange(1), default=200, show_default=True)
 @click.option("--seed", type=int, default=0, show_default=True)
 def main(kind: str, rounds: int, seed: int) -> None:
+    PROCESSES.set_forkserver_preload(PRELOADED)
     directory = Path(tempfile.mkdtemp(prefix="raftkv-nightly-"))
     print(f"files in {directory}, which is kept after a failure", flush=True)
     with new_store(kind, directory) as store:
