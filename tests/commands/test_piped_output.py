@@ -1,6 +1,6 @@
 """A pipe gets the whole data as it arrives. Only a terminal gets truncated values."""
 
-import io
+import subprocess
 import sys
 
 import pytest
@@ -66,7 +66,7 @@ def test_a_table_is_streamed_and_begins_with_its_first_row(capsys) -> None:
     assert capsys.readouterr().out == "2\n"
 
 
-def test_an_unbuffered_stdout_gets_blocks_and_the_rows_before_an_error(tmp_path, monkeypatch) -> None:
+def test_a_file_gets_blocks_and_the_rows_before_an_error(tmp_path, monkeypatch) -> None:
     path = tmp_path / "output"
 
     def rows():
@@ -74,9 +74,18 @@ def test_an_unbuffered_stdout_gets_blocks_and_the_rows_before_an_error(tmp_path,
         assert path.read_text() == ""
         raise ConnectionError
 
-    with io.TextIOWrapper(io.FileIO(path, "w"), write_through=True) as stdout:
+    with path.open("w") as stdout:
         monkeypatch.setattr(sys, "stdout", stdout)
         with pytest.raises(ConnectionError):
             print_table(["name"], rows())
-        print("end")
-    assert path.read_text() == "name\n0\n1\n2\nend\n"
+        assert path.read_text() == "name\n0\n1\n2\n"
+
+
+@pytest.mark.parametrize("line", ["get long", "export --prefix long --format json"])
+def test_a_disk_that_fills_during_an_unbuffered_write_is_an_error(client, tmp_path, line) -> None:
+    client.put("long", "v" * 10_000)
+    # Without -B, the limit would also truncate the cached bytecode.
+    command = ["sh", "-c", 'ulimit -f 2 && exec "$@"', "sh", sys.executable, "-Bu", "-m", "raftkv"]
+    with (tmp_path / "output").open("wb") as file:
+        done = subprocess.run([*command, *line.split()], stdout=file, stderr=subprocess.PIPE, check=False)
+    assert (done.returncode, b"can't write the output" in done.stderr) == (1, True)
