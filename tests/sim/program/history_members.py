@@ -45,7 +45,6 @@ class Members:
         self.corrupt: Node | None = None  # a suspect whose state the members have had time to compare
         self._is_corrupted = False  # from the moment of that fault
         self._spared: list[Node] = []  # They are held down until `bring_back`.
-        self._copied_index = 0  # where the longest log ended when the disks were copied
         self._lagging: list[Node] = []  # the spared members that have nothing that the rollback undid
         self._served: dict[tuple[int, bytes], str] = {}  # by index and state hash, what a suspect did with it
 
@@ -124,7 +123,6 @@ class Members:
 
     def choose_spared(self) -> list[Node]:
         """Returns the members that a rollback will spare. Call it just before the disks are copied."""
-        self._copied_index = max(node.core.last_index for node in self._world.nodes.values())
         self._spared = self._minority() if self._rng.random() < 0.6 else []
         if self._spared and self._rng.random() < 0.2:
             self._lagging = self._spared[:1]
@@ -137,11 +135,7 @@ class Members:
             node.is_held = True
 
     def bring_back(self) -> None:
-        """The spared members return once the others have continued. Sometimes one of those is down then.
-
-        A member whose log ends before the histories part accepts the abandoned watermarks, as
-        `docs/operate/troubleshooting.md` says. So each such member catches up before it meets the rest.
-        """
+        """The spared members return once the others have continued. Sometimes one of those is down then."""
         world, spared, self._spared = self._world, self._spared, []
         if not spared:
             return
@@ -149,14 +143,6 @@ class Members:
         world._start_all()
         others = [node for node in world.nodes.values() if node not in spared]
         world._wait_for(lambda: all(node.formed and node.raft.keeps_up for node in others), "the majority")
-        first = min(spared, key=lambda node: node.core.commit_index)
-        if len(spared) > 1 and first.core.commit_index <= self._copied_index:
-            spared.remove(first)
-            self._return([first], others)
-        self._return(spared, others)
-
-    def _return(self, spared: list[Node], others: list[Node]) -> None:
-        world = self._world
         if self._rng.random() < 0.4:
             self._rng.choice(others).end(power_cut=True)
         self._suspect(spared)
