@@ -538,8 +538,8 @@ class NotAMember(IdentityRefused):
 def abandoned_history(name: str, majority: list[str]) -> JournalDamaged:
     """Returns the error for a member whose log has another history than that of the voters in `majority`."""
     return JournalDamaged(
-        f"{name} has another history than {', '.join(majority)}, which are a majority: the cluster continued "
-        "from older copies of its data directories, so each history may have writes that the other is "
+        f"{name} has another history than {', '.join(majority)}, and must stop: some members have continued "
+        "from older copies of their data directories, so each history may have writes that the other is "
         f"missing. To keep the cluster's data, {READMIT}. To keep this node's data instead, stop all other "
         "members, and run `raftkv cluster recover` with this directory"
     )

@@ -19,6 +19,9 @@ if a majority of the voters has another one.
     n1, n2    a: 1 ..... 50 | c: 51 ... 70        rolled back to entry 50, and continued
     n3        a: 1 ..... 50 | b: 51 ....... 90    stops
 
+A copy from before the cluster grew lacks some voters, so both histories could have a majority. Then the
+membership that the peers report counts too. A copy of a sole voter stops for any voter that was added later.
+
 Release 0.11.0 sends no summary, and older entries have no epoch. Neither counts as a difference.
 """
 
@@ -33,7 +36,7 @@ from msgspec.structs import replace
 
 from raftkv.kv.command import epoch_of
 from raftkv.model import Epoch, epoch_at
-from raftkv.raft.core import guards
+from raftkv.node.peers.admission import Hello
 from raftkv.raft.core.quorum import is_majority
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import LogSummary
@@ -47,8 +50,7 @@ EPOCHS_SENT: Final = 32
 
 @dataclass(slots=True)
 class _Peer:
-    instance: str
-    process: str
+    hello: Hello
     summary: LogSummary  # the latest that it has sent
     differs_at: int = 0  # what this member has found, as in `LogSummary`
 
@@ -77,28 +79,35 @@ class HistoryComparison:
             for name in peers
         }
 
-    def on_summary(self, name: str, instance: str, process: str, summary: LogSummary) -> bool:
+    def on_summary(self, hello: Hello, summary: LogSummary) -> bool:
         """Returns whether the result has changed, in which case the peer must be told."""
+        name = hello.name
         before = name in self._peers and self._peers[name].differs_at > 0
-        peer = self._peers[name] = _Peer(instance, process, summary)
+        peer = self._peers[name] = _Peer(hello, summary)
         self._compare(name, self._summarize())
         return before != (peer.differs_at > 0)
 
     def peer_connected(self, name: str, process: str) -> None:
         """Forgets a peer that has restarted, because it may run on another disk or release now."""
-        if name in self._peers and self._peers[name].process != process:
+        if name in self._peers and self._peers[name].hello.process != process:
             del self._peers[name]
             self.strangers.pop(name, None)
 
     def opposing_majority(self) -> list[str]:
-        """Returns the voters with another history if they are a majority, and otherwise none."""
-        members = self._core.members
-        opposing = [
-            name
-            for name in sorted(members.voters.intersection(self.strangers))
-            if guards.is_from_member(members.disks, name, self._peers[name].instance)
-        ]
-        return opposing if is_majority(opposing, members.voters) else []
+        """Returns the voters with another history if this member must stop for them, and otherwise none."""
+        own = self._core.membership
+        hellos = [self._peers[name].hello for name in sorted(self.strangers)]
+        reported = filter(None, (each.membership for each in hellos))
+        for membership in (own, *(each for each in reported if set(each.voters) - set(own.voters))):
+            voters = frozenset(membership.voters)
+            opposing = [
+                each.name
+                for each in hellos
+                if each.name in voters and each.instance == membership.instance(each.name)
+            ]
+            if is_majority(opposing, voters) or (opposing and own.voters == (self._core.name,)):
+                return opposing
+        return []
 
     def _compare(self, name: str, own: LogSummary) -> None:
         peer = self._peers[name]

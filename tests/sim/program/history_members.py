@@ -259,7 +259,7 @@ MUTANTS = (
             Edit(
                 history_comparison.HistoryComparison,
                 "opposing_majority",
-                "is_majority(opposing, members.voters)",
+                "is_majority(opposing, voters)",
                 "opposing",
             ),
         ),

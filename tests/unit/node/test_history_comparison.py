@@ -14,7 +14,7 @@ from raftkv.model import Epoch
 from raftkv.node.history_comparison import EPOCHS_SENT, HistoryComparison, find_difference
 from raftkv.node.rollback_detection import RollbackDetector, load_witness
 from raftkv.raft.messages import LogSummary, LogWatermarks
-from tests.unit.core_bench import instance_of
+from tests.unit.core_bench import instance_of, membership_of
 from tests.unit.node.inline_executors import Inline
 from tests.unit.raft.bench import Node
 from tests.unit.raft.health.bench import Cluster
@@ -94,7 +94,9 @@ class Member:
         self.other = replace(self.same, epochs=(Epoch(2, "bb"),))
 
     def hears(self, peer: Node, summary: LogSummary | None, mark: int = 0, instance: str = "") -> None:
-        hello = SimpleNamespace(name=peer.name, instance=instance or peer.instance, process="first")
+        hello = SimpleNamespace(
+            name=peer.name, instance=instance or peer.instance, process="first", membership=None
+        )
         self.detector.on_watermarks(hello, LogWatermarks({self.node.instance: mark}, summary))
 
 
@@ -128,6 +130,29 @@ def test_a_disk_that_is_no_member_does_not_count(member: Member) -> None:
     member.hears(member.cluster.leader, member.other)
     member.hears(member.cluster.third, member.other, instance=instance_of("n9"))
     assert not member.histories.opposing_majority()
+
+
+@pytest.mark.parametrize(
+    ("own", "theirs", "strangers", "stops"),
+    [
+        pytest.param("1", "123", "2", True, id="a copy of the sole voter"),
+        pytest.param("123", "2", "2", False, id="beside such a copy"),
+        pytest.param("123", "12345", "345", True, id="a copy from before the cluster grew"),
+        pytest.param("12345", "234", "23", False, id="beside such copies"),
+        pytest.param("123", "1234", "34", False, id="an abandoned history that grew"),
+        pytest.param("1", "1", "2", False, id="an abandoned learner"),
+    ],
+)
+def test_only_one_of_two_majorities_continues(own: str, theirs: str, strangers: str, stops: bool) -> None:
+    """Each digit is a member, and n1 compares."""
+    ours, reported = (membership_of(tuple(f"n{each}" for each in voters)) for voters in (own, theirs))
+    core = SimpleNamespace(name="n1", membership=ours)
+    histories = HistoryComparison(SimpleNamespace(core=core))
+    histories._summarize = lambda: log_of("1a 2b |")[0]
+    for name in (f"n{each}" for each in strangers):
+        hello = SimpleNamespace(name=name, instance=instance_of(name), membership=reported)
+        histories.on_summary(hello, log_of("1a 2c |")[0])
+    assert bool(histories.opposing_majority()) == stops
 
 
 def test_a_difference_ends_with_a_matching_summary_or_a_restart_of_the_peer(member: Member) -> None:
