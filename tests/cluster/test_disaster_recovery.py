@@ -28,7 +28,7 @@ from tests.cluster.detached import (
 )
 from tests.cluster.store_site import running
 from tests.support.waiting import wait_until
-from tests.unit.backup_samples import CLUSTER, Source
+from tests.unit.backup_samples import CLUSTER, TIME_MS, Source
 from tests.unit.cluster.commands.running import run
 
 
@@ -174,6 +174,19 @@ def test_a_copy_in_the_originals_stores_is_marked_and_never_the_default(site):
     export = ("backup", "export", "only in the copy", "--from", site.url("store"))
     assert f"--cluster {copy_id}" in site.raftkv(*export, code=3)
     assert "is a copy" in site.raftkv(*export, "--cluster", copy_id)
+
+
+@pytest.mark.parametrize(("hours", "code"), [(23, 0), (25, 2)])
+def test_an_original_is_not_the_default_once_its_copy_has_outlived_it(tmp_path, hours, code):
+    original = Source(tmp_path, bucket=DirectoryBucket(tmp_path / "store"))
+    original.archive(9)
+    copy = Source(tmp_path, bucket=original.bucket, cluster="e" * 32)
+    copy.add(copy.begin(1), 9, as_of_ms=TIME_MS + hours * 3_600_000)
+    mark_copy(copy.store, "e" * 32, CLUSTER)
+    export = ("backup", "export", "last", "--from", original.store.url)
+    result = run(*export)
+    assert (result.exit_code, "(a copy)" in result.stderr) == (code, bool(code))
+    assert run(*export, "--cluster", CLUSTER).exit_code == 0
 
 
 def test_no_command_changes_an_original_by_default_if_the_store_has_a_copy(tmp_path):
