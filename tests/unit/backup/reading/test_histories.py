@@ -217,3 +217,15 @@ def test_a_later_download_of_an_older_snapshot_brings_the_later_tokens() -> None
     assert run("backup", "download", older, "nightly", "--from=store").exit_code == 0
 
     assert valid_tokens(older) == valid_tokens(latest) == {new.id}
+
+
+def test_a_download_by_id_also_fails_if_it_adds_another_history() -> None:
+    first = Disk()
+    shared, live = first.save("store"), Disk(first.machine)
+    live.copy("live")
+    first.apply(Put(b"app", b"abandoned"))
+    names = shared, first.save("store")
+
+    codes = [run("backup", "download", name, "nightly", "--from=store").exit_code for name in names]
+
+    assert (codes, exported(f"--id={names[1]}")) == ([0, 1], "abandoned")
