@@ -145,6 +145,8 @@ class Survey:
         if not all(precedes(own, each) for own, each in known):
             return False
         if fork := self._fork_from(cluster, successor):
+            if not (known or facts.as_of_ms) and 0 < self.facts[successor].newest_ms < facts.newest_ms:
+                return False  # Without epochs and heartbeats, only this shows that older disks have returned.
             return facts.as_of_ms <= fork.as_of_ms and all(own.index <= fork.index for own in facts.histories)
         is_successor = bool(histories) or cluster in self._ancestors.get(successor, ())
         return is_successor and any(own.epoch for own, _ in known)

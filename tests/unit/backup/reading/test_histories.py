@@ -10,6 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.backups.latest import ScratchSnapshot
 from raftkv.backup.buckets.directory import DirectoryBucket
@@ -22,6 +23,7 @@ from raftkv.backup.reading.replay import apply_entry
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Put, RevokeToken
+from raftkv.model import Predecessor
 from raftkv.node.restore import membership_of
 from raftkv.restore.restore_plan import record_forks
 from raftkv.storage.snapshot.directory import DirectoryStore
@@ -29,7 +31,7 @@ from raftkv.storage.snapshot.loader import load_machine
 from raftkv.storage.snapshot.store import write_snapshot
 from tests.contract.tokens import make_token
 from tests.unit.cluster.commands.running import run
-from tests.unit.restore.automatic import MEMBERS, A, source_of, start
+from tests.unit.restore.automatic import MEMBERS, A, B, source_of, start
 from tests.unit.restore.branches import Backups
 
 NEW = ("--data-dir=restored", "--member=n1=127.0.0.1:11,http://127.0.0.1:10")
@@ -229,3 +231,20 @@ def test_a_download_by_id_also_fails_if_it_adds_another_history() -> None:
     codes = [run("backup", "download", name, "nightly", "--from=store").exit_code for name in names]
 
     assert (codes, exported(f"--id={names[1]}")) == ([0, 1], "abandoned")
+
+
+def test_older_disks_are_noticed_after_an_automatic_restore_that_inherited_no_epochs() -> None:
+    disk = Disk()
+    disk.copy("monday", day=1)
+    returned = Disk(disk.machine)
+    disk.apply(*[Put(b"app", b"tuesday")] * 9)
+    disk.machine.epochs = ()  # as 0.11.0 restores
+    membership = replace(membership_of(B, MEMBERS), predecessors=(Predecessor(A, abandoned=False),))
+    Disk(disk.machine, membership).save("nightly", day=2)
+    record_forks(store_at("nightly").bucket, B, [Fork(A, disk.machine.applied_index, 0)])
+    assert (exported(), backup("verify").exit_code) == ("tuesday", 0)
+
+    returned.copy("live", day=3, code=1)
+
+    assert [backup(*command).exit_code for command in READERS[:3]] == [2] * 3
+    assert exported(f"--cluster={A}") == "live"
