@@ -179,7 +179,8 @@ cluster_option = click.option(
     "--cluster",
     default="",
     metavar="ID",
-    help="Cluster ID or ID prefix. Required if the backup store contains more than one cluster.",
+    help="Cluster ID or ID prefix. Required to change a store with several clusters, or to read one in which "
+    "none is the latest.",
 )
 
 

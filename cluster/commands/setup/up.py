@@ -188,8 +188,8 @@ Examples:
     "--cluster",
     default="",
     metavar="ID",
-    help="With --restore-from, the ID or ID prefix of the cluster to restore. Required if the backup store "
-    "contains more than one cluster.",
+    help="With --restore-from, the ID or ID prefix of the cluster to restore. Required unless one cluster in "
+    "the backup store is clearly the latest.",
 )
 @click.option(
     "--copy",

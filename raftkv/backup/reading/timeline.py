@@ -164,7 +164,8 @@ class Timeline:
         return (
             f"{self.store.url} has {len(self.histories)} histories of cluster {self.cluster}, as after a "
             f"rollback of its disks, so no backup is the latest. They end at:\n{listing}Name the one that "
-            "has your data, and keep further backups in a new, empty location"
+            "has your data: `raftkv backup restore`, `export` and `drill` take that option, and `verify` and "
+            "`download` take the ID alone. Keep further backups in a new, empty location"
         )
 
     def last_membership(self) -> Membership | None:

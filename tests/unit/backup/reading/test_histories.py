@@ -105,7 +105,8 @@ def test_every_reader_lists_the_histories_and_takes_the_one_that_is_named(monkey
         result = backup(*command)
         assert (result.exit_code, set(re.findall(r"--id (\S+)", result.stderr))) == (2, {*names.values()})
     for value, name in {"shared": shared, **names}.items():
-        assert exported(f"--id={name}") == value
+        assert (exported(f"--id={name}"), backup("verify", name).exit_code) == (value, 0)
+    assert "`verify` and `download` take the ID alone" in result.stderr
     assert backup("restore", *NEW, f"--id={names['live']}").exit_code == 0
     monkeypatch.setattr("cluster.commands.backups.maintenance.ENDED_MS", -60_000)
     assert backup("remove-cluster", A, "--yes").exit_code == 0
