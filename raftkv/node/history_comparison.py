@@ -19,7 +19,7 @@ if a majority of the voters has another one.
     n1, n2    a: 1 ..... 50 | c: 51 ... 70        rolled back to entry 50, and continued
     n3        a: 1 ..... 50 | b: 51 ....... 90    stops
 
-A copy from before the cluster grew lacks some voters, so both histories could have a majority. Then the
+A copy from before the cluster grew lacks some voters, so both histories could have a majority. Then a newer
 membership that the peers report counts too. A copy of a sole voter stops for any voter that was added later.
 
 Release 0.11.0 sends no summary, and older entries have no epoch. Neither counts as a difference.
@@ -98,7 +98,8 @@ class HistoryComparison:
         own = self._core.membership
         hellos = [self._peers[name].hello for name in sorted(self.strangers)]
         reported = filter(None, (each.membership for each in hellos))
-        for membership in (own, *(each for each in reported if set(each.voters) - set(own.voters))):
+        grown = [each for each in reported if each.version > own.version and {*each.voters} - {*own.voters}]
+        for membership in (own, *grown):
             voters = frozenset(membership.voters)
             opposing = [
                 each.name

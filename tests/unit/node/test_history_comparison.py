@@ -143,16 +143,20 @@ def test_a_disk_that_is_no_member_does_not_count(member: Member) -> None:
         pytest.param("1", "1", "2", False, id="an abandoned learner"),
     ],
 )
-def test_only_one_of_two_majorities_continues(own: str, theirs: str, strangers: str, stops: bool) -> None:
-    """Each digit is a member, and n1 compares."""
+@pytest.mark.parametrize("has_shrunk", [False, True])
+def test_only_one_of_two_majorities_continues(
+    own: str, theirs: str, strangers: str, stops: bool, has_shrunk: bool
+) -> None:
+    """Each digit is a member, and n1 compares. If its membership is the newer one, it is no old copy."""
     ours, reported = (membership_of(tuple(f"n{each}" for each in voters)) for voters in (own, theirs))
-    core = SimpleNamespace(name="n1", membership=ours)
+    reported = replace(reported, index=5)
+    core = SimpleNamespace(name="n1", membership=replace(ours, index=9) if has_shrunk else ours)
     histories = HistoryComparison(SimpleNamespace(core=core))
     histories._summarize = lambda: log_of("1a 2b |")[0]
     for name in (f"n{each}" for each in strangers):
         hello = SimpleNamespace(name=name, instance=instance_of(name), membership=reported)
         histories.on_summary(hello, log_of("1a 2c |")[0])
-    assert bool(histories.opposing_majority()) == stops
+    assert bool(histories.opposing_majority()) == (stops and not has_shrunk)
 
 
 def test_a_difference_ends_with_a_matching_summary_or_a_restart_of_the_peer(member: Member) -> None:
