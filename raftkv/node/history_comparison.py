@@ -93,6 +93,9 @@ class HistoryComparison:
             del self._peers[name]
             self.strangers.pop(name, None)
 
+    def log_end(self, name: str) -> int:
+        return self._peers[name].summary.last_index
+
     def opposing_majority(self) -> list[str]:
         """Returns the voters with another history if this member must stop for them, and otherwise none."""
         own = self._core.membership

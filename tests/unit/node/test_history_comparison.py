@@ -159,6 +159,31 @@ def test_only_one_of_two_majorities_continues(
     assert bool(histories.opposing_majority()) == (stops and not has_shrunk)
 
 
+@pytest.mark.parametrize(("lost", "stopped"), [(1, "n1"), (0, "n2")])
+def test_a_learner_stops_an_older_copy_of_the_sole_voter(tmp_path: Path, lost: int, stopped: str) -> None:
+    """The copy has elected itself. Only if it has passed its watermark does it count as the cluster."""
+    membership = membership_of(("n1",), learners=("n2",))
+    logs = {"n1": log_of("1a 2b |")[0], "n2": log_of("1a 2c |")[0]}
+    marks = {instance_of("n1"): logs["n1"].last_index + lost}
+    failed = []
+    for name, peer in (("n1", "n2"), ("n2", "n1")):
+        members = SimpleNamespace(instance=instance_of(name), disks=dict(membership.instances))
+        core = SimpleNamespace(
+            name=name, membership=membership, members=members, leader=None, last_index=logs[name].last_index
+        )
+        engine = SimpleNamespace(core=core, agreement=SimpleNamespace(contradiction=""))
+        detector = RollbackDetector(
+            engine, marks if name == "n2" else {}, tmp_path, Inline(), lambda *_: None
+        )
+        detector.histories._summarize = logs[name].__copy__
+        hello = SimpleNamespace(name=peer, instance=instance_of(peer), membership=membership)
+        try:
+            detector.on_watermarks(hello, LogWatermarks(marks if peer == "n2" else {}, logs[peer]))
+        except JournalDamaged:
+            failed.append(name)
+    assert failed == [stopped]
+
+
 def test_a_difference_ends_with_a_matching_summary_or_a_restart_of_the_peer(member: Member) -> None:
     peer = member.cluster.third
     member.hears(peer, member.other)
