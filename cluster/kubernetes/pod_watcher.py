@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ POD_SECONDS_MAX = 600  # to pull an image and start a pod, or to stop one
 QUIET_SECONDS = 20  # A longer wait is explained.
 _EVICTION_EVENTS = ("Evicted", "Preempted", "TaintManagerEviction")
 _PREPARING = ("Pending", "ContainerCreating", "PodInitializing")  # Only events say what is taking so long.
+_MACHINE_LABEL = re.compile(r"\b(host|node)-?(name|id)?$")  # Each storage driver has its own.
 
 _Result = TypeVar("_Result")
 
@@ -47,8 +49,8 @@ class PodWatcher:
         return ""
 
     def has_lost_machine(self, volume: str) -> bool:
-        """Whether the PersistentVolume is known to be tied to a machine or zone that no longer exists. Only
-        the values of labels are compared, because their names depend on the storage driver."""
+        """Whether the PersistentVolume is known to be tied to a machine that no longer exists. A volume in a
+        zone outlives the zone's machines. Any label may have the value, since drivers add theirs late."""
         with suppress(Denied):
             for each in self.kubectl.get(f"persistentvolume/{volume}"):
                 terms = each["spec"].get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms")
@@ -136,7 +138,7 @@ def describe(pod: Object | None) -> str:
 
 
 def _may_match(term: Object, labels: Collection[str]) -> bool:
-    rules = term.get("matchExpressions", ())
+    rules = [rule for rule in term.get("matchExpressions", ()) if _MACHINE_LABEL.search(rule["key"])]
     return all(set(labels) & set(rule["values"]) for rule in rules if rule["operator"] == "In")
 
 

@@ -591,18 +591,21 @@ def test_a_volume_that_no_machine_has_is_lost(message):
 
 
 @pytest.mark.parametrize(
-    ("labels", "is_lost"),
+    ("key", "labels", "is_lost"),
     [
-        ({"local/node": "another"}, True),
-        ({"local/node": "home"}, False),
-        ({"kubernetes.io/hostname": "home"}, False),  # Its storage driver has yet to label it.
-        (None, False),  # The operator may not list machines.
+        ("local/node", {"local/node": "another"}, True),
+        ("kubernetes.io/hostname", {"kubernetes.io/hostname": "another"}, True),
+        ("local/node", {"local/node": "home"}, False),
+        ("local/node", {"kubernetes.io/hostname": "home"}, False),  # Its storage driver has yet to label it.
+        ("local/node", None, False),  # The operator may not list machines.
+        ("topology.kubernetes.io/zone", {"topology.kubernetes.io/zone": "another"}, False),
+        ("karpenter.sh/nodepool", {"karpenter.sh/nodepool": "another"}, False),
     ],
 )
-def test_a_taint_elsewhere_does_not_hide_that_a_machine_was_deleted(labels, is_lost):
+def test_a_taint_elsewhere_does_not_hide_that_a_machine_was_deleted(key, labels, is_lost):
     world, _ = strike("quorum broken")
     leave_unscheduled(world, f"0/2 nodes are available: {ELSEWHERE}, 1 node(s) had untolerated taint(s).")
-    terms = [{"matchExpressions": [{"key": "local/node", "operator": "In", "values": ["home"]}]}]
+    terms = [{"matchExpressions": [{"key": key, "operator": "In", "values": ["home"]}]}]
     get = world.get
 
     def get_outside_of_namespace(*names):
