@@ -88,7 +88,7 @@ def _confirm_prunable(
     now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
     confirmed: set[str] = set()
     while True:
-        superseded, log_index = prunable(catalogue, keep, now_log_ms, store.now_ms())
+        superseded, log_index = prunable(catalogue, keep, now_log_ms)
         superseded = [each for each in superseded if each.upload.snapshot not in spared]
         successors = [each.successor for each in superseded]
         if any(expired_ranges(store, snapshots.cluster, log_index)):

@@ -37,14 +37,12 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """Keeps this many snapshots, and the log after the oldest of them. If `age_s` is not 0, snapshots older
-    than that by the wall clock are removed too, except the newest."""
+    """Keeps this many snapshots, and the log after the oldest of them."""
 
     count: int
-    age_s: float = 0
 
     def __str__(self) -> str:
-        return f"{self.count} snapshots" + (f" of at most {self.age_s:.12g}s" if self.age_s else "")
+        return f"{self.count} snapshots"
 
 
 Retention = Window | Newest
@@ -56,17 +54,13 @@ def longest(retentions: Sequence[Retention]) -> Retention:
     count = max(keep.count for keep in retentions)
     if seconds := [keep.seconds for keep in retentions if isinstance(keep, Window)]:
         return Window(max(seconds), count)
-    ages_s = [keep.age_s for keep in retentions if isinstance(keep, Newest)]
-    all_limit_age = all(ages_s)
-    return Newest(count, age_s=max(ages_s)) if all_limit_age else Newest(count)
+    return Newest(count)
 
 
 def horizon_ms(keep: Retention, now_log_ms: int) -> int:
     """Returns the log time before which no state has to be restorable. It is 0 if age does not
     decide."""
-    if isinstance(keep, Window):
-        return now_log_ms - round(keep.seconds * 1000)
-    return now_log_ms - round(keep.age_s * 1000) if keep.age_s else 0
+    return now_log_ms - round(keep.seconds * 1000) if isinstance(keep, Window) else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +76,9 @@ class Prunable(NamedTuple):
     log_index: int  # The entries up to this one may be removed. With 0, the whole log stays.
 
 
-def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int = 0) -> Prunable:
-    """Returns what may be removed at this log time and Unix time. Damaged snapshots don't count as backups,
-    and are removed together with older ones. The newest one that has all of its values always stays.
+def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int) -> Prunable:
+    """Returns what may be removed at this log time. Damaged snapshots don't count as backups, and are
+    removed together with older ones. The newest one that has all of its values always stays.
     """
     intact = catalogue.intact
     if not intact:
@@ -92,9 +86,7 @@ def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int
     thinned: list[Superseded] = []
     match keep:
         case Newest():
-            newest = intact[-keep.count :]
-            recent = (snapshot for snapshot in newest if now_ms - snapshot.time_ms <= keep.age_s * 1000)
-            base = next(recent, intact[-1]) if keep.age_s else newest[0]
+            base = intact[-keep.count :][0]
         case Window():
             # The newest `count` snapshots stay in any case. The base stays too, so the oldest of them can
             # still be the base, hence the + 1. With A B C D and a count of 2, the candidates are A B C.

@@ -68,14 +68,10 @@ def test_a_store_needs_no_object_from_before_its_oldest_state(log_begins, first_
         (Window(1, count=5), 10),
         (Newest(2), 20),
         (Newest(5), 10),
-        (Newest(2, age_s=99), 20),
-        (Newest(3, age_s=20), 20),
-        (Newest(3, age_s=19.999), 30),
-        (Newest(3, age_s=1), 30),
     ],
 )
 def test_retention_removes_exactly_what_precedes_its_base(keep, base: int) -> None:
-    superseded, log_index = prunable(CATALOGUE, keep, 40_000, TIME_MS + 40_000)
+    superseded, log_index = prunable(CATALOGUE, keep, 40_000)
 
     replaced = {each.upload.index: each.successor.index for each in superseded}
     assert (replaced, log_index) == (dict.fromkeys(range(10, base, 10), base), base)
@@ -88,7 +84,7 @@ def test_a_snapshot_that_was_sent_within_the_window_is_not_its_base() -> None:
 
 
 def test_only_a_retention_with_an_age_has_a_horizon() -> None:
-    assert [horizon_ms(keep, 9000) for keep in (Window(2), Newest(1, 3), Newest(1))] == [7000, 6000, 0]
+    assert [horizon_ms(keep, 9000) for keep in (Window(2), Newest(1))] == [7000, 0]
 
 
 @pytest.mark.parametrize(
@@ -96,8 +92,7 @@ def test_only_a_retention_with_an_age_has_a_horizon() -> None:
     [
         (Window(5), Window(9), Window(9)),
         (Window(5), Newest(3), Window(5, 3)),
-        (Newest(3, 5), Newest(2, 9), Newest(3, 9)),
-        (Newest(3, 5), Newest(2), Newest(3)),
+        (Newest(3), Newest(2), Newest(3)),
         (Window(5), DEFAULT_RETENTION, DEFAULT_RETENTION),
     ],
 )

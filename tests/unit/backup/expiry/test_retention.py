@@ -87,7 +87,7 @@ def test_a_mismatch_is_reported_once_the_members_have_had_time_to_speak(
     [
         (DEFAULT_RETENTION, None, None),
         (Window(10), (10, 0), None),
-        (Newest(3, 5), None, ReportRetention("n1", 5, 3)),
+        (Newest(3), None, ReportRetention("n1", 0, 3)),
         (DEFAULT_RETENTION, (10, 0), ReportRetention("n1", DEFAULT_RETENTION.seconds, 0)),
     ],
 )

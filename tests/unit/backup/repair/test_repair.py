@@ -351,7 +351,7 @@ async def test_a_deleted_key_leaves_both_stores_of_an_idle_cluster_with_the_wind
         (Window(5), Window(9), Window(9)),
         (Window(5), DEFAULT_RETENTION, DEFAULT_RETENTION),
         (DEFAULT_RETENTION, Window(5), DEFAULT_RETENTION),
-        (Newest(2, 7), Newest(1), Newest(2)),
+        (Newest(2), Newest(1), Newest(2)),
         (Newest(3), Window(5), Window(5, count=3)),
     ],
 )
