@@ -216,7 +216,7 @@ class Survey:
         else:
             return None
         # An operator who restores a cluster gives up whatever else there is, but nothing records what that
-        # was. So times decide whether consent is needed again, or --auto-restore must wait.
+        # was. So times decide whether whoever names that cluster must consent again.
         if own is not None and ancestors and not branch.is_automatic:
             return branch if self.backup(other).last_time_ms > own.last_time_ms else None
         return branch

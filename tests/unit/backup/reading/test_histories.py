@@ -31,7 +31,7 @@ from raftkv.storage.snapshot.loader import load_machine
 from raftkv.storage.snapshot.store import write_snapshot
 from tests.contract.tokens import make_token
 from tests.unit.cluster.commands.running import run
-from tests.unit.restore.automatic import MEMBERS, A, B, source_of, start
+from tests.unit.restore.automatic import MEMBERS, A, B, C, source_of, start
 from tests.unit.restore.branches import Backups
 
 NEW = ("--data-dir=restored", "--member=n1=127.0.0.1:11,http://127.0.0.1:10")
@@ -179,6 +179,30 @@ def test_an_automatic_restore_does_not_choose_between_two_histories(tmp_path) ->
 
     assert "2 histories" in start(backups, store="nightly").reason
     assert source_of(start(backups)) == A
+
+
+@pytest.mark.parametrize("in_use", ["successor", "source", "sibling"])
+def test_an_automatic_restore_ignores_the_clock_of_a_manual_one(tmp_path, in_use: str) -> None:
+    def restored_as(cluster: str) -> Disk:
+        membership = replace(membership_of(cluster, MEMBERS), predecessors=(Predecessor(A, abandoned=False),))
+        return Disk(source.machine, membership)
+
+    source = Disk()
+    source.apply(Put(b"app", b"shared"))
+    source.save("store", day=2)
+    successor = restored_as(B)
+    successor.apply(*[Put(b"app", b"restored")] * 9)
+    successor.save("store", day=900)
+    if in_use == "successor":
+        assert source_of(start(Backups(tmp_path))) == B
+        return
+    live = Disk(source.machine) if in_use == "source" else restored_as(C)
+    live.apply(Put(b"app", b"live"))
+    live.save("store", day=3)
+
+    assert "several clusters" in getattr(start(Backups(tmp_path)), "reason", "")
+    store_at("store").remove_cluster(B, store_at("store").bucket.names(f"{B}."))
+    assert source_of(start(Backups(tmp_path), "another-disk")) == live.membership.cluster
 
 
 def test_a_copy_that_is_further_in_another_history_than_the_store_needs_consent() -> None:
