@@ -331,6 +331,7 @@ def observed(world: World) -> Iterator[None]:
         mock.patch("raftkv.node.raft_node.LoopPorts", partial(ObservedPorts, world)),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),
         mock.patch.object(restoring, "open_bucket", lambda *_: world.store),
+        mock.patch("raftkv.restore.values.check_url", lambda _: None),  # It doesn't know memory://.
         # A command runs in an instant, so it can't use the simulated network, and must not use the real one.
         mock.patch("cluster.commands.members.recover._ask", lambda _: Answers()),
         mock.patch.object(server, "print_line", lambda *_: None),
