@@ -250,6 +250,7 @@ async def test_a_node_stops_as_a_duplicate_only_on_proof_and_if_nobody_admits_it
 async def test_a_member_hears_its_mark_when_it_is_reached_again(tmp_path: Path, fatals) -> None:
     async with with_silent_peer(tmp_path, fatals) as (n1, n2):
         marks = LogWatermarks({N2.instance: 9})
+        n1.engine.core.leader = "n2"  # Only a leader's watermarks of other disks are kept.
         n1._links._on_message(N2, marks)
         n1._links.transport.set_members(())
         await until(lambda: not n1._links.known.reached)
