@@ -13,14 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import find_base_port
-from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.client import ClientError, Unavailable
-from raftkv.errors import READMIT
-from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Put
-from raftkv.node.restore import restore
-from tests.cluster.advice import EditableCluster, Operator, operating
+from tests.cluster.advice import Operator, operating
 from tests.support.certificates import reissue
 from tests.support.issuer import running
 from tests.support.volumes import Volume, cluster_on_volumes
@@ -42,45 +36,6 @@ def test_starting_the_missing_nodes_brings_a_leader_back(tmp_path: Path) -> None
         wait_until(lambda: "n2" in operator.alarms().get("no_leader", ""))
         operator.cluster.start("n2")
         operator.finds_all_well()
-
-
-@advice("state_diverged")
-@pytest.mark.parametrize("leader", ["n1", pytest.param("n2", marks=soak)], ids=["a follower", "the leader"])
-def test_a_member_with_other_data_is_found_and_replaced(tmp_path: Path, leader: str) -> None:
-    with EditableCluster(tmp_path, base_port=find_base_port()) as cluster:
-        cluster.flags = {
-            name: ("--election-timeout-ms-min", 60_000, "--election-timeout-ms-max", 60_001)
-            for name in cluster.names
-            if name != leader
-        }
-        for name in cluster.names:
-            machine = Machine()
-            machine.apply(9, 1, Put(b"a", b"wrong" if name == "n2" else b"right"))
-            state = Recovered(machine, 1, "50" * 16, None, 0, 0, 0, Target())
-            restore(state, {name: cluster.node_dir(name)}, cluster.members(), cluster="ad" * 16)
-        cluster.start_all()
-        cluster.wait_ready()
-        cluster.flags = {}
-        operator, alarmed = Operator(cluster), "n2" if leader == "n1" else "n1"
-        with operator.client() as client:
-            wait_until(lambda: client.put("b", b"") and "state_diverged" in operator.alarms(alarmed))
-        operator.sees_logged(alarmed, " state_diverged ")
-        logged = cluster.log_path(alarmed).read_text()
-        assert "Compare `raftkv kv export --no-ttl --endpoints URL` of all members" in logged
-        assert f"stop the one that is wrong. Then {READMIT}. Restart any other node" in logged
-        exports = {
-            name: operator.run("kv", "export", "--no-ttl", "--endpoints", cluster.api_url(name))
-            for name in cluster.names
-        }
-        assert [name for name, export in exports.items() if "wrong" in export] == ["n2"]
-        cluster.stop("n2")
-        operator.readmit("n2")
-        for name in ("n1", "n3"):
-            wait_until(lambda: (cluster.status("n2") or {}).get("role") in ("leader", "follower"))
-            if "state_diverged" in operator.alarms(name):
-                operator.restart(name)
-        operator.finds_all_well()
-        assert cluster.get("n2", "/v1/kv/a") == (200, b"right")
 
 
 @advice("client_url_failing")

@@ -61,6 +61,7 @@ def assert_serves_nothing(url: str) -> None:
     assert [(path, code) for path, body in reads if (code := status_of(url + path, body)) != 503] == []
 
 
+@pytest.mark.advice("state_diverged")
 @pytest.mark.parametrize("leads", [True, pytest.param(False, marks=pytest.mark.soak)])
 def test_a_contradicted_member_serves_nothing_until_it_is_replaced(tmp_path: Path, leads: bool) -> None:
     with EditableCluster(tmp_path / "nodes", base_port=find_base_port()) as cluster:
