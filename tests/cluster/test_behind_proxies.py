@@ -176,6 +176,7 @@ def use_administration(client: SyncClient, url: str) -> None:
     client.set_role("reader", [("read", "a")])
     token = client.create_token("ci", [("write", "builds/")])
     assert [each["name"] for each in (*client.roles(), *client.tokens())] == ["reader", "ci"]
+    assert b"reader" in client.token_table()
     assert client.own_token()["grants"]
     assert refusal(client.hand_over_tokens, "ci", "nobody") == "token_not_found"
     assert client.set_token_quota(token["id"], leases_max=1) <= client.set_prefix_quota("builds/", keys_max=1)

@@ -106,7 +106,7 @@ def helpers_fit_the_namespaces_limits(admin, watcher):
     wait_until("the quota applies", lambda: admin.get("resourcequota/one-pod")[0]["status"])
     helpers = HelperPods(watcher, ProgressRecord(kubectl, workload))
     for member in ("kv-raftkv-0", "kv-raftkv-1"):
-        assert helpers.mount(member, "disk", timeout_s=0), "its claim does not exist"
+        assert helpers.mount(member, "disk", timeout_s=0, is_needed=False), "its claim does not exist"
         ((name, pod),) = (pods := watcher.pods()).items()
         assert helpers.mounting(member, pods) == [pod]
         assert container(pod)["resources"]["requests"]["memory"] == "128Mi"
