@@ -172,13 +172,12 @@ def test_a_copy_in_the_originals_stores_is_marked_and_never_the_default(site):
         assert f"reading cluster {original}" in site.raftkv(*revert, revision, code=1)
         copy.stop_all()
     export = ("backup", "export", "only in the copy", "--from", site.url("store"))
-    assert f"--cluster {copy_id}" in site.raftkv(*export, "--cluster", original, code=3)
-    site.raftkv("backup", "verify")  # The nodes name their cluster.
+    assert f"--cluster {copy_id}" in site.raftkv(*export, code=3)
     assert "is a copy" in site.raftkv(*export, "--cluster", copy_id)
 
 
-@pytest.mark.parametrize("hours", [-25, 25])
-def test_no_clock_chooses_between_an_original_and_its_copy(tmp_path, hours):
+@pytest.mark.parametrize(("hours", "code"), [(23, 0), (25, 2)])
+def test_an_original_is_not_the_default_once_its_copy_has_outlived_it(tmp_path, hours, code):
     original = Source(tmp_path, bucket=DirectoryBucket(tmp_path / "store"))
     original.archive(9)
     copy = Source(tmp_path, bucket=original.bucket, cluster="e" * 32)
@@ -186,7 +185,7 @@ def test_no_clock_chooses_between_an_original_and_its_copy(tmp_path, hours):
     mark_copy(copy.store, "e" * 32, CLUSTER)
     export = ("backup", "export", "last", "--from", original.store.url)
     result = run(*export)
-    assert (result.exit_code, "(a copy)" in result.stderr) == (2, True)
+    assert (result.exit_code, "(a copy)" in result.stderr) == (code, bool(code))
     assert run(*export, "--cluster", CLUSTER).exit_code == 0
 
 
@@ -198,7 +197,7 @@ def test_no_command_changes_an_original_by_default_if_the_store_has_a_copy(tmp_p
     copy.archive(9)
     mark_copy(copy.store, "e" * 32, CLUSTER)
     store = ("--from", original.store.url)
-    assert f"--cluster {CLUSTER}" in run("backup", "changes", "last", *store, "--cluster", CLUSTER).stdout
+    assert f"--cluster {CLUSTER}" in run("backup", "changes", "last", *store).stdout
     for line in ("backup pin 9", "backup unpin 9", "snapshot prune --yes --keep 1"):
         result = run(*line.split(), *store)
         assert (result.exit_code, "contains 2 clusters" in result.stderr) == (2, True), line

@@ -70,7 +70,7 @@ def revert(request: BulkChange, store_options: StoreOptions, target: Target) -> 
             "specify a restore point: --to-time, --to-revision, --to-index or --id. See `raftkv backup "
             "changes`"
         )
-    target = replace(target, cluster=target.cluster or _running_cluster(request, url))
+    target = replace(target, cluster=target.cluster or _running_copy(request, url))
     with past_state(url, target) as (recovered, objects), exit_on_error():
         if recovered.cluster != (live := _live_cluster(request)):
             click.echo(
@@ -144,13 +144,12 @@ def _live_cluster(request: BulkChange) -> str:
         return str(client.status()["cluster_id"])
 
 
-def _running_cluster(request: BulkChange, url: str) -> str:
-    """Returns the running cluster's id if it has backups in a store that a copy shares with its original, or
-    else "". Neither is the latest there, but a revert means the cluster's own history."""
+def _running_copy(request: BulkChange, url: str) -> str:
+    """Returns the running cluster's id if it was restored as a copy of another one, as for staging, or else
+    "". By default, the original's backups would be read, and mistaken for the history of the copy."""
     with opened_store(url) as store:
-        clusters = store.clusters()
-        has_copy = any(original_of(store, cluster) for cluster in clusters)
-    return live if has_copy and (live := _live_cluster(request)) in clusters else ""
+        copies = [cluster for cluster in store.clusters() if original_of(store, cluster)]
+    return live if copies and (live := _live_cluster(request)) in copies else ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """The object `<cluster>.original`, which marks a cluster in a backup store as a copy. The functions block.
 
 A cluster that was restored with `--copy` is often started with its original's settings, and then backs up to
-the same store. Without the mark, the copy would count as a successor, and fail the original's checks.
+the same store. Without the mark, the original's restores and drills would find two clusters there, and the
+copy might even look newer.
 
 The plan of an automatic restore, `<cluster>.restore`, likewise says where a cluster has come from.
 """

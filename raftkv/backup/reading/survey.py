@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import cache, cached_property, partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.backup.layout.lineage import Fork, automatic_fork, original_of
 from raftkv.backup.layout.store import BackupStore
@@ -26,6 +26,9 @@ from raftkv.backup.reading.histories import History, precedes
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import RaftkvError
 from raftkv.storage.snapshot.codec import time_of
+
+# A copy whose backup is this much newer than its original's may have taken over, which nothing records.
+OUTLIVED_MS: Final = 24 * 3600 * 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,11 +117,18 @@ class Survey:
         has_successor = any(self._fork_from(cluster, each) for each in self.stored)
         return has_successor and any(fork.cluster in self.stored for fork in self.forks(cluster))
 
+    def without_copies(self, clusters: Sequence[str]) -> list[str]:
+        """Leaves out each cluster whose original is among them too."""
+        return [each for each in clusters if self.facts[each].original not in clusters]
+
     def defaults(self, clusters: Sequence[str]) -> list[str]:
-        """Returns those of the clusters that precede no other. An original doesn't precede its copy, nor the
-        reverse, because nothing records whether the copy has taken over."""
-        readable = [each for each in clusters if self.facts[each].has_backups]
-        return [each for each in clusters if not any(self.precedes(each, other) for other in readable)]
+        """Returns those of the clusters that a reader may mean: none that precedes another, and no copy
+        unless it has outlived the others."""
+        originals = self.without_copies(clusters)
+        outlived_ms = max((self.facts[each].newest_ms for each in originals), default=0) + OUTLIVED_MS
+        meant = [each for each in clusters if each in originals or self.facts[each].newest_ms > outlived_ms]
+        readable = [each for each in meant if self.facts[each].has_backups]
+        return [each for each in meant if not any(self.precedes(each, other) for other in readable)]
 
     def precedes(self, cluster: str, successor: str, histories: Sequence[History] = ()) -> bool:
         """Whether the successor is known to have everything in the cluster's backups. `histories` are the
