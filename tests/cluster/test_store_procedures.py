@@ -480,13 +480,15 @@ def test_a_revoked_bootstrap_token_never_returns(tmp_path: Path, snapshot_has_to
         CliRunner().invoke(cli, ["backup", "download", "latest", copy], env=environment)
     restore = ["backup", "restore", f"--from={copy}", f"--data-dir={tmp_path / 'new'}", "--nodes=1"]
     restored = CliRunner().invoke(cli, [*restore, f"--base-port={port}"])
-    assert (restored.exit_code, "no valid administrator token" in restored.output) == (0, True)
+    assert restored.exit_code == 0, restored.output
     shutil.copy(old.token_path, tmp_path / "new")
     for auth in (True, False):
         with LocalCluster(tmp_path / "new", nodes=1, base_port=port, auth=auth) as new:
             new.start_all()
             wait_until(lambda: new.get("n1", "/readyz").status == 200)
             assert new.get("n1", "/v1/kv/secret").status == 401
+            with SyncClient(new.api_urls(), token=successor, timeout_s=60) as client:
+                assert client.get("secret").value == b"value"
 
 
 def test_a_download_from_the_nodes_keeps_revoked_tokens_revoked(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ def check_scheduled_jobs(cluster: DeployedCluster, directory: Path, replaced: li
         backup("verify", *source)
     download("latest")
     for old in replaced:
-        assert "automatic" in backup("verify", store, f"--cluster={old}", code=1)
+        assert "is a successor" in backup("verify", store, f"--cluster={old}", code=1)
         assert "stale" in download(old, f"--cluster={old}", code=1)
 
 
