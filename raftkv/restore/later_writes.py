@@ -77,12 +77,14 @@ def in_backups(
     open_store: OpenStore,
     warn: Callable[[str], None],
     on_unchecked: Callable[[str, str], None],
+    on_replaced: Callable[[str], None] = lambda _: None,
 ) -> list[LaterWrites]:
-    """`on_unchecked` gets the location of each store that could not be compared, and the reason."""
+    """`on_unchecked` gets the location of each store that could not be compared, and the reason.
+    `on_replaced` gets the fingerprint of each backup that a recovery from the disk would replace."""
     found: list[LaterWrites] = []
 
     def compare(store: BackupStore, url: str) -> None:
-        found.extend(_in_store(disk, store, url, warn, partial(on_unchecked, location_of(url))))
+        found.extend(_in_store(disk, store, url, warn, partial(on_unchecked, location_of(url)), on_replaced))
 
     for location, reason in search_stores(
         disk.recovered.cluster, disk.stores, urls, open_store, compare
@@ -181,6 +183,7 @@ def _in_store(
     url: str,
     warn: Callable[[str], None],
     on_unreadable: Callable[[str], None],
+    on_replaced: Callable[[str], None],
 ) -> Iterator[LaterWrites]:
     cluster, ancestors = disk.recovered.cluster, {each.cluster for each in disk.predecessors}
     survey = read_survey(store)
@@ -189,13 +192,17 @@ def _in_store(
     ):
         if relation is not Relation.PREDECESSOR:  # The disk was missing its writes before the loss too.
             branch = survey.backup(other)
+            on_replaced(branch.fingerprint)
             advice = branch_advice(relation, branch, url)
             yield LaterWrites(f"cluster {other}", branch.last_revision, advice, is_other_cluster=True)
     if cluster not in store.clusters():
         warn(f"{store.url} has no backup of this cluster to compare the disk with")
         return
-    own = OwnLog(disk.last, disk.committed, disk.recovered.machine.revision)
-    yield from in_backup(own, Timeline(store, cluster), url, warn)
+    backup = Timeline(store, cluster)
+    on_replaced(backup.fingerprint)
+    yield from in_backup(
+        OwnLog(disk.last, disk.committed, disk.recovered.machine.revision), backup, url, warn
+    )
 
 
 def in_backup(own: OwnLog, backup: Timeline, url: str, warn: Callable[[str], None]) -> Iterator[LaterWrites]:

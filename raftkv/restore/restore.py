@@ -143,14 +143,14 @@ class _Restore:
 
     def alone(self, source: BackupStore) -> tuple[Recovered, Restored]:
         """Restores under a random cluster id, which needs no coordination with other machines."""
-        self._check_source(source)
+        discarded = self._check_source(source)
         check = Check(source, self.report, self.progress) if self.new.is_drill else None
         recovered = _read(source, self.target, self.report, self.progress, check)
         _check_ports_differ_from_original(recovered, self.new)
         choose_revisions(recovered, self.report, self.new.revisions)
         cluster = generate_id()
         self._copy_values(recovered, source, cluster, check)
-        return recovered, self._write(recovered, cluster)
+        return recovered, self._write(recovered, cluster, discarded)
 
     def with_other_machines(self, source: BackupStore, cluster: str) -> tuple[Recovered, Restored]:
         """Restores this machine's members under an id that other machines use too. The restore plan and the
@@ -170,7 +170,7 @@ class _Restore:
             recovered, plan = self._read_as_planned(source, new_store, records, cluster)
             choose_revisions(recovered, self.report, new.revisions)
             self._copy_values(recovered, source, cluster)
-            return recovered, self._write(recovered, cluster, claim, plan.restored)
+            return recovered, self._write(recovered, cluster, plan.discarded, claim, plan.restored)
 
     def _read_as_planned(
         self, source: BackupStore, new_store: Bucket, records: restore_plan.Records, cluster: str
@@ -183,7 +183,7 @@ class _Restore:
             _check_id_is_unused(source, cluster)
             with suppress(StoreUnavailable):  # The new store need not exist yet.
                 _check_id_is_unused(BackupStore(new_store), cluster)
-            self._check_source(source)
+            discarded = self._check_source(source)
             recovered = _read(source, self.target, self.report, self.progress, keeps_locks=keeps_locks)
             _check_ports_differ_from_original(recovered, self.new)
             plan = restore_plan.make_plan(
@@ -194,6 +194,7 @@ class _Restore:
                 is_copy=self.new.is_copy,
                 is_automatic=self.new.automatic is not None,
                 source_as_of_ms=Timeline(source, recovered.cluster).as_of_ms if self.new.automatic else 0,
+                discarded=() if self.new.automatic else discarded,
             )
             if plan.target == recovered.target:  # Otherwise another machine has stored its plan meanwhile.
                 return recovered, plan
@@ -205,15 +206,16 @@ class _Restore:
         restore_plan.check_matches_plan(plan, recovered)
         return recovered, plan
 
-    def _check_source(self, source: BackupStore) -> None:
-        """Other machines follow the plan of the first without this check, because by then the new cluster may
-        itself be a successor in the store."""
+    def _check_source(self, source: BackupStore) -> tuple[str, ...]:
+        """Returns the fingerprints of the backups that the new cluster replaces. Other machines follow the
+        plan of the first without this check, because by then that cluster may be a successor in the store."""
         new = self.new
         if new.is_copy or new.loss is None:
-            return
+            return ()
         check = SourceCheck(source, self.url, self.target, self.report, is_drill=new.is_drill)
         check.find_possible_losses(new.store.url, new.loss, partial(open_store, keys=new.keys.keys))
         check.require_consent(new.loss.accepted_revision)
+        return tuple(check.discarded)
 
     def _copy_values(
         self, recovered: Recovered, source: BackupStore, cluster: str, check: Check | None = None
@@ -246,6 +248,7 @@ class _Restore:
         self,
         recovered: Recovered,
         cluster: str,
+        discarded: tuple[str, ...] = (),
         claim: Callable[[str, str], None] = lambda *_: None,
         record: AutomaticRestore | None = None,
     ) -> Restored:
@@ -263,6 +266,7 @@ class _Restore:
             new.directories,
             new.members,
             cluster=cluster,
+            discarded=discarded,
             automatic=new.automatic and replace(new.automatic, restored=record),
             copy_of=Original(recovered.cluster, recovered.source_members) if new.is_copy else None,
             disk_keys=keys,

@@ -40,7 +40,8 @@ class RestorePlan(msgspec.Struct, frozen=True, omit_defaults=True):
     meaning. `state_hash` is that state's hash in hex, or "" if unknown. `is_copy` is set if the new cluster
     runs alongside the old one (`--copy`) instead of replacing it. `is_automatic` is set if
     `--auto-restore` has chosen the state, and not an operator. `source_as_of_ms` is then the old cluster's
-    latest heartbeat, and `restored` goes into the new membership if all members support it.
+    latest heartbeat, and `restored` goes into the new membership if all members support it. So does
+    `discarded`, from an operator's restore.
     """
 
     membership: Membership
@@ -51,6 +52,7 @@ class RestorePlan(msgspec.Struct, frozen=True, omit_defaults=True):
     is_automatic: bool = False
     source_as_of_ms: int = 0
     restored: AutomaticRestore | None = None
+    discarded: tuple[str, ...] = ()
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -180,9 +182,9 @@ def make_plan(
     is_copy: bool = False,
     is_automatic: bool = False,
     source_as_of_ms: int = 0,
+    discarded: tuple[str, ...] = (),
 ) -> RestorePlan:
     """Stores and returns a plan for `recovered`, or returns the plan that another machine stored first."""
-    state_hash = recovered.machine.state_hash.hex()
     restored = None
     if is_automatic:
         written_ms = recovered.last_write_ms
@@ -193,7 +195,15 @@ def make_plan(
             max(source_as_of_ms, written_ms),
         )
     plan = RestorePlan(
-        membership, target, recovered.target, state_hash, is_copy, is_automatic, source_as_of_ms, restored
+        membership,
+        target,
+        recovered.target,
+        recovered.machine.state_hash.hex(),
+        is_copy,
+        is_automatic,
+        source_as_of_ms,
+        restored,
+        discarded,
     )
     records.create(f"{membership.cluster}.restore", plan)
     return read_plan(records, membership, target, is_copy=is_copy) or plan

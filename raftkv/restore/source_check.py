@@ -50,6 +50,7 @@ class SourceCheck:
         if self._wants_newest and self._own.ambiguity:
             raise BadRequest(self._own.ambiguity)
         self.losses: dict[str, int] = {}  # the revision that accepts each
+        self.discarded = {self._own.fingerprint}  # the backups that the new cluster would replace
 
     def find_possible_losses(self, new_url: str, policy: LossPolicy, open_store: OpenStore) -> None:
         """Counts every branch and every later backup, in all stores that can be found.
@@ -117,14 +118,17 @@ class SourceCheck:
                 warn(f"a restore of this backup needs --accept-loss, because {text}")
             else:
                 self.losses[text] = branch.last_revision
-        # Whoever names a restore point has chosen to discard this cluster's writes after it.
+                self.discarded.add(branch.fingerprint)
         cluster = self._own.cluster
-        if store is self._source or not self._wants_newest or cluster not in store.clusters():
+        if store is self._source or cluster not in store.clusters():
             return
         try:
             # The source is read last. While the cluster runs, its mirror or the same store under another name
             # would otherwise seem to be ahead of it.
             other, source = Timeline(store, cluster), Timeline(self._source, cluster)
+            self.discarded.add(other.fingerprint)
+            if not self._wants_newest:  # A restore point discards this cluster's writes after it.
+                return
             own = OwnLog(log_end_of(source), source.last_index, source.last_revision, source.histories)
             for later in in_backup(own, other, url, warn):
                 text = f"it ends at revision {own.revision}, but {store.url} {later.advice}"
@@ -133,7 +137,10 @@ class SourceCheck:
                 else:
                     self.losses[text] = later.revision
         except RaftkvError as error:  # That damage may be why another source was chosen.
-            warn(f"{store.url} may have later writes than this backup, but could not be compared: {error}")
+            if self._wants_newest:
+                warn(
+                    f"{store.url} may have later writes than this backup, but could not be compared: {error}"
+                )
 
     def _branches(
         self, store: BackupStore, url: str, on_unreadable: Callable[[str], None]

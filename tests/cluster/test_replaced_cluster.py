@@ -54,7 +54,7 @@ def test_either_history_is_kept_after_the_old_disk_returns(tmp_path, kept):
             wait_until(lambda: mirror.has_backups(restored))
         assert "competing_cluster" not in operator.alarms()
         swap_disk(operator, tmp_path / "scratch", tmp_path / "volume")
-        old = write(operator, "history/old")
+        write(operator, "history/old")
         operator.sees("competing_cluster", "/mirror`")
         operator.sees("competing_cluster", f"remove-cluster {restored} --from {tmp_path.as_uri()}/store`")
         operator.sees_logged("n1", f"competing_cluster cluster={restored}")
@@ -72,7 +72,6 @@ def test_either_history_is_kept_after_the_old_disk_returns(tmp_path, kept):
             operator.cluster.node_dir("n1").rename(tmp_path / "given-up")
             shutil.move(tmp_path / "new/n1", operator.cluster.node_dir("n1"))
             operator.cluster.start("n1")
-            operator.run("backup", "remove-cluster", old, f"--from={tmp_path.as_uri()}/store", "--yes")
         operator.finds_all_well()
 
         write(operator, "history/after")

@@ -252,8 +252,9 @@ def recover(members: tuple[Member, ...], **others: Any) -> None:
                 require_empty(directory)
         keys = disk_keys()
         disk = _choose_disk([read_salvaged(old_data_in(source), keys) for source in options.sources])
-        is_copy = options.copy or not _may_replace(options, disk, keys)
-        cluster = _create_cluster(options, disk, keys, is_copy=is_copy)
+        discarded = set[str]()
+        is_copy = options.copy or not _may_replace(options, disk, keys, discarded)
+        cluster = _create_cluster(options, disk, keys, discarded, is_copy=is_copy)
     _report_recovery(options, disk, cluster, is_copy=is_copy)
 
 
@@ -303,8 +304,9 @@ def _old_cluster(disk: Salvaged) -> Original:
     return Original(disk.recovered.cluster, disk.recovered.source_members)
 
 
-def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys) -> bool:
-    """Returns False if the new cluster can be only a copy. Raises BadRequest if it must not be created."""
+def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[str]) -> bool:
+    """Returns False if the new cluster can be only a copy. Raises BadRequest if it must not be created. Adds
+    the fingerprints of the backups that it replaces to `discarded`."""
     stopped = {name_in(old_data_in(source)) for source in options.sources}
     answers = _wait_for_answers(_old_cluster(disk), stopped, options.wait_s)
     state = _judge(answers, disk.voters, assume_lost=options.assume_lost)
@@ -313,12 +315,14 @@ def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys) -> bool:
         return False
     click.echo("comparing the disk with the running members and the backup", err=True)
     objections = [] if options.assume_lost else list(_safer_alternatives(disk, answers, stopped))
-    objections += _possible_losses(options, disk, answers, keys)
+    objections += _possible_losses(options, disk, answers, keys, discarded)
     _confirm(objections, strict=options.strict or options.accept_loss is not None)
     return True
 
 
-def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: DiskKeys) -> list[str]:
+def _possible_losses(
+    options: _Options, disk: Salvaged, answers: Answers, keys: DiskKeys, discarded: set[str]
+) -> list[str]:
     """Describes the later writes and the unreadable stores that the options don't give up."""
     stores = (options.values.url, options.values_from, options.mirror)
     lost = set(map(later_writes.location_of, options.lost_stores))
@@ -326,7 +330,12 @@ def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: 
     later = [
         *later_writes.on_members(disk, answers.positions),
         *later_writes.in_backups(
-            disk, stores, partial(open_store, keys=keys.keys), warn, lambda *each: problems.append(each)
+            disk,
+            stores,
+            partial(open_store, keys=keys.keys),
+            warn,
+            lambda *each: problems.append(each),
+            discarded.add,
         ),
     ]
     # If two unreadable stores have one name, the mirror's whole URL gives up only the mirror.
@@ -345,7 +354,9 @@ def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: 
     return [*unchecked, *_unaccepted_loss(disk, later, options.accept_loss)]
 
 
-def _create_cluster(options: _Options, disk: Salvaged, keys: DiskKeys, *, is_copy: bool) -> str:
+def _create_cluster(
+    options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[str], *, is_copy: bool
+) -> str:
     """Writes the new cluster's values and data directories, and returns its ID."""
     cluster, data_dir = generate_recovered_id(), options.data_dir
     if has_values(disk.recovered.machine):
@@ -369,6 +380,7 @@ def _create_cluster(options: _Options, disk: Salvaged, keys: DiskKeys, *, is_cop
         options.members,
         cluster=cluster,
         abandons=True,
+        discarded=discarded,
         copy_of=_old_cluster(disk) if is_copy else None,
         disk_keys=new_keys,
         protections=Protections(has_backups or None, encrypts_backups),

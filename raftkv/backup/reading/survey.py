@@ -5,10 +5,11 @@ A restore or a recovery creates a cluster with a new ID. Normally that is a *suc
 disks create an unrelated cluster. After one disaster, a store may therefore have several *branches* of one
 deployment's data, each with writes that the others are missing.
 
-The order of `histories.py` extends across a restore: a cluster *precedes* its successor if that has all of
-its backups (`Survey.precedes`). A reader gets the cluster that all others precede (`defaults`), or must name
-one. Related clusters that don't precede it are its `branches`. A restore discards their writes only with
-consent, a check fails on them, `--auto-restore` waits, and a running cluster raises an alarm.
+The order of `histories.py` extends across a restore: a cluster *precedes* another if that has all of its
+backups, or if the operator gave up the rest for it (`Survey.precedes`). A reader gets the cluster that all
+others precede (`defaults`), or must name one. Related clusters that don't precede it are its `branches`. A
+restore discards their writes only with consent, a check fails on them, `--auto-restore` waits, and a running
+cluster raises an alarm.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ class ClusterFacts:
     original: str | None = None  # It is marked as a copy of this cluster.
     fork: Fork | None = None  # `--auto-restore` has created it from this state.
     predecessors: tuple[str, ...] = ()  # the last few, the latest first
+    discarded: tuple[str, ...] = ()  # the fingerprints of the backups that were given up for it
+    fingerprint: str = ""
     has_backups: bool = False
     histories: Sequence[History] = ()
     as_of_ms: int = 0  # its last heartbeat, or 0
@@ -131,14 +134,16 @@ class Survey:
         return [each for each in meant if not any(self.precedes(each, other) for other in readable)]
 
     def precedes(self, cluster: str, successor: str, histories: Sequence[History] = ()) -> bool:
-        """Whether the successor is known to have everything in the cluster's backups. `histories` are the
-        successor's, if its backups are in another store.
+        """Whether the successor is known to have everything in the cluster's backups that was not given up.
+        `histories` are the successor's, if its backups are in another store.
 
         A restored cluster inherits the epochs of its source, unless 0.11.0 has restored it. The plan of an
         automatic restore also says where the source ended. An idle leader adds no entries, but its heartbeats
         show that it has run since.
         """
         facts, later = self.facts[cluster], histories or self.facts[successor].histories
+        if facts.fingerprint in self.facts[successor].discarded:
+            return True
         if facts.error or len(facts.histories) > 1:
             return False
         known = [(own, each) for own in facts.histories for each in later if each.epoch_at(own.index)]
@@ -199,8 +204,12 @@ class Survey:
         if other in ancestors and own is None and not self._fork_from(other, cluster):
             return None
         facts, lineage = self.facts[other], self.lineage(other)
+        if facts.fingerprint in (self.facts[cluster] if own is None else own.origin).discarded:
+            return None
         if cluster in lineage or (facts.has_backups and self._fork_from(cluster, other)):
             return Branch(other, Relation.SUCCESSOR, bool(facts.fork or facts.plan_error))
+        if self.facts[cluster].fingerprint in facts.discarded:
+            return Branch(other, Relation.SUCCESSOR)
         sources = {fork.cluster for fork in self.forks(cluster)}
         if other in ancestors or other in sources:
             if self.precedes(other, cluster, () if own is None else own.histories):
@@ -215,8 +224,8 @@ class Survey:
             branch = Branch(other, Relation.SAME_ADDRESSES)
         else:
             return None
-        # An operator who restores a cluster gives up whatever else there is, but nothing records what that
-        # was. So times decide whether whoever names that cluster must consent again.
+        # The old cluster may have run until the clients had moved, and 0.11.0 recorded nothing. Neither is
+        # then the latest, so the operator has named this one. Times only add a request for consent.
         if own is not None and ancestors and not branch.is_automatic:
             return branch if self.backup(other).last_time_ms > own.last_time_ms else None
         return branch
@@ -251,6 +260,8 @@ def _read_facts(store: BackupStore, cluster: str, read: Callable[[str], Timeline
         return replace(
             facts,
             predecessors=tuple(backup.predecessors()),
+            discarded=backup.origin.discarded,
+            fingerprint=backup.fingerprint,
             has_backups=bool(snapshots or backup.catalogue.log),
             histories=backup.histories,
             as_of_ms=backup.as_of_ms,

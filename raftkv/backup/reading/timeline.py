@@ -10,6 +10,7 @@ state that `raftkv backup status` lists as restorable.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
@@ -186,12 +187,23 @@ class Timeline:
 
     def predecessors(self) -> list[str]:
         """Returns the clusters that this one was restored from, the latest first."""
+        return [each.cluster for each in self.origin.predecessors]
+
+    @cached_property
+    def origin(self) -> Membership:
+        """Any one of the cluster's memberships, for the record of the restore that has created it."""
         for upload in reversed(self.catalogue.snapshots):
             with suppress(SnapshotDamaged, SnapshotMissing):
-                membership = self.snapshots.manifest(upload.snapshot).membership
-                return [each.cluster for each in membership.predecessors]
-        in_log = self.last_membership()  # The first snapshot may be damaged, or not uploaded yet.
-        return [] if in_log is None else [each.cluster for each in in_log.predecessors]
+                return self.snapshots.manifest(upload.snapshot).membership
+        # The first snapshot may be damaged, or not uploaded yet.
+        return self.last_membership() or Membership(self.cluster, (), ())
+
+    @property
+    def fingerprint(self) -> str:
+        """Identifies where the backup ends. It changes as soon as the cluster runs again, even while that is
+        idle. Restores store it, so its definition must not change."""
+        ends = sorted(f"{each.index}:{each.epoch or ''}" for each in self.histories)
+        return hashlib.sha256(" ".join([self.cluster, str(self.as_of_ms), *ends]).encode()).hexdigest()[:16]
 
     def is_current(self) -> bool:
         """Whether the store still lists everything that it had when this object was created."""

@@ -256,7 +256,7 @@ def _competitor_advice(others: Sequence[RelatedBackup]) -> str:
         "cluster's data, stop these nodes, move their data directories aside, run `raftkv backup restore "
         f"{options} --cluster {choice} --data-dir DIR` with their --member and --snapshots options and the "
         "--accept-loss that it prints, and give each node its subdirectory of DIR (Kubernetes: `raftkv "
-        "kubernetes recover`). --auto-restore then works again once you have removed this cluster's backups. "
-        "To keep this cluster's data, move the other cluster to a store of its own, or stop it and erase its "
-        f"data directories, even under a mount point. An hour later, run {' and '.join(removals)}"
+        "kubernetes recover`). To keep this cluster's data, move the other cluster to a store of its own, or "
+        "stop it and erase its data directories, even under a mount point. An hour later, run "
+        f"{' and '.join(removals)}"
     )

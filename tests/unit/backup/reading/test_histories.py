@@ -25,6 +25,10 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Put, RevokeToken
 from raftkv.model import Predecessor
 from raftkv.node.restore import membership_of
+from raftkv.node.salvage import read_salvaged
+from raftkv.restore.automatic import Current
+from raftkv.restore.inspection import inspect_store
+from raftkv.restore.restore import open_store
 from raftkv.restore.restore_plan import record_forks
 from raftkv.storage.snapshot.directory import DirectoryStore
 from raftkv.storage.snapshot.loader import load_machine
@@ -203,6 +207,62 @@ def test_an_automatic_restore_ignores_the_clock_of_a_manual_one(tmp_path, in_use
     assert "several clusters" in getattr(start(Backups(tmp_path)), "reason", "")
     store_at("store").remove_cluster(B, store_at("store").bucket.names(f"{B}."))
     assert source_of(start(Backups(tmp_path), "another-disk")) == live.membership.cluster
+
+
+def restored(*options: str) -> Disk:
+    """Restores from "store", and starts the new cluster."""
+    directory = Path(f"restored-{next(Disk._stores)}")
+    result = run("backup", "restore", "--from=store", f"--data-dir={directory}", NEW[1], *options)
+    assert result.exit_code == 0, result.output
+    disk = read_salvaged(directory if "--only=n1" in options else directory / "n1").recovered
+    return Disk(disk.machine, disk.snapshot.membership)
+
+
+def latest_value() -> str | None:
+    """Returns None unless an export, a verification and an automatic restore all find a latest backup."""
+    results = [run("backup", *each, "--from=store") for each in (("export", "app"), ("verify",))]
+    found = inspect_store("store", open_store).found
+    assert {isinstance(found, Current), *(not each.exit_code for each in results)} in ({True}, {False})
+    return None if results[0].exit_code else json.loads(results[0].stdout.splitlines()[0])["value"]
+
+
+@pytest.mark.parametrize("options", [(), (f"--new-cluster-id={B}", "--only=n1")])
+def test_a_restore_records_what_it_gave_up_until_that_cluster_runs_again(options) -> None:
+    old = Disk()
+    old.apply(*[Put(b"app", b"good")] * 3)
+    point = old.save("store", day=900)
+    old.apply(Put(b"app", b"mistake"))
+    old.save("store", day=901)
+
+    new = restored(f"--id={point}", *options)
+    new.save("store", day=1)
+    assert latest_value() == "good"
+    assert run("backup", "verify", "--from=store", f"--cluster={A}").exit_code == 1
+
+    successor = restored()
+    successor.save("store", day=2)
+    store_at("store").remove_cluster(each := new.membership.cluster, store_at("store").bucket.names(each))
+    assert latest_value() == "good"
+
+    Disk(old.machine).save("store", day=0)
+    assert latest_value() is None
+
+
+def test_a_second_restore_records_the_first_only_with_consent() -> None:
+    old = Disk()
+    old.apply(*[Put(b"app", b"good")] * 3)
+    old.save("store")
+    first, unaware = restored(), restored()
+    first.apply(Put(b"app", b"abandoned"))
+    first.save("store", day=900)
+
+    second = restored(f"--cluster={A}", f"--accept-loss={first.machine.revision}")
+    second.save("store", day=1)
+    assert latest_value() == "good"
+    assert run("backup", "verify", "--from=store", f"--cluster={first.membership.cluster}").exit_code == 1
+
+    unaware.save("store", day=2)
+    assert latest_value() is None
 
 
 def test_a_copy_that_is_further_in_another_history_than_the_store_needs_consent() -> None:
