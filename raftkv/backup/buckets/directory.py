@@ -26,7 +26,7 @@ from urllib.parse import unquote, urlsplit
 from raftkv.backup.buckets.bucket import Register, version_of
 from raftkv.backup.buckets.progress import FILE_PIECE_BYTES, read_stream
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
-from raftkv.system.sync import sync_fully
+from raftkv.system.sync import sync_directory, sync_fully
 
 # Creating an object or changing a register takes milliseconds. A longer wait means that another process
 # hangs.
@@ -70,8 +70,8 @@ class DirectoryBucket:
             self._objects.mkdir(parents=True, exist_ok=True)
             for directory in reversed(missing):
                 _chown_to_parent(directory)
-            _sync_directory(self._root)
-            _sync_directory(self._root.parent)
+            sync_directory(self._root)
+            sync_directory(self._root.parent)
 
     def check_mounted(self) -> None:
         """Raises StoreUnavailable if a location without a store may only be unmounted.
@@ -93,7 +93,7 @@ class DirectoryBucket:
         with self._translate_errors():
             for name, data in objects:
                 _replace_unlocked(self._objects / name, data)
-            _sync_directory(self._objects)
+            sync_directory(self._objects)
 
     def create(self, name: str, data: bytes) -> None:
         path = self._objects / name
@@ -115,7 +115,7 @@ class DirectoryBucket:
                 ) from error
             finally:
                 os.unlink(temporary)
-            _sync_directory(self._objects)
+            sync_directory(self._objects)
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
         with self._translate_errors():
@@ -132,7 +132,7 @@ class DirectoryBucket:
                 for file_name in (name, f"{name}.tmp"):
                     (self._objects / file_name).unlink(missing_ok=True)
             if self._objects.is_dir():
-                _sync_directory(self._objects)
+                sync_directory(self._objects)
 
     def names(self, prefix: str) -> list[str]:
         with self._translate_errors():
@@ -156,7 +156,7 @@ class DirectoryBucket:
             if (None if current is None else current.version) != version:
                 return None
             _replace(self._objects / name, data)
-            _sync_directory(self._objects)
+            sync_directory(self._objects)
         return version_of(data)
 
     @contextlib.contextmanager
@@ -187,7 +187,7 @@ class DirectoryBucket:
             _replace(
                 self._root / "index", json.dumps({"generation": generation + 1, "entries": entries}).encode()
             )
-            _sync_directory(self._root)
+            sync_directory(self._root)
         return True
 
     def _read_format_1(self) -> tuple[int, Mapping[str, bytes]]:
@@ -276,11 +276,3 @@ def _chown_to_parent(path: Path) -> None:
         parent = path.parent.stat()
         with contextlib.suppress(PermissionError):  # NFS may squash root
             os.chown(path, parent.st_uid, parent.st_gid, follow_symlinks=False)
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_fully(descriptor)
-    finally:
-        os.close(descriptor)

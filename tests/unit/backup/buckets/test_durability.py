@@ -49,6 +49,7 @@ def test_a_change_syncs_its_whole_file_and_then_its_directory(bucket, tmp_path, 
         )
 
     monkeypatch.setattr(directory, "sync_fully", sync)
+    monkeypatch.setattr("raftkv.system.sync.sync_fully", sync)
     descriptors = len(os.listdir("/dev/fd"))
 
     getattr(bucket, method)(*arguments)
@@ -78,7 +79,7 @@ def test_an_object_is_created_under_the_first_releases_lock_too(bucket, monkeypa
 
 
 def test_an_error_without_a_number_is_still_named(bucket: DirectoryBucket, monkeypatch) -> None:
-    monkeypatch.setattr(directory, "sync_fully", Mock(side_effect=OSError("stale handle")))
+    monkeypatch.setattr(directory, "sync_directory", Mock(side_effect=OSError("stale handle")))
 
     with pytest.raises(StoreUnavailable, match="stale handle"):
         bucket.remove(["a"])
