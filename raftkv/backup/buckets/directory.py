@@ -97,11 +97,8 @@ class DirectoryBucket:
 
     def create(self, name: str, data: bytes) -> None:
         path = self._objects / name
-        # The lock keeps a deposed leader from writing the same temporary file concurrently. Nodes that run
-        # the first release take `index.lock` for that purpose.
-        with self._translate_errors(), self._locked(), contextlib.ExitStack() as locks:
-            if (self._root / "index.lock").exists():
-                locks.enter_context(self._locked("index.lock"))
+        # The lock keeps a deposed leader from writing the same temporary file concurrently.
+        with self._translate_errors(), self._locked():
             temporary = _write_temporary(path, data)
             try:
                 os.link(temporary, path)  # unlike a rename, this fails if the name exists

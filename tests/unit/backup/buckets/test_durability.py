@@ -69,13 +69,17 @@ def test_root_gives_what_it_creates_to_the_owner_of_the_directory(tmp_path: Path
     assert [call.args[0].name for call in chown.call_args_list] == ["store", "objects", "lock", "a.tmp"]
 
 
-def test_an_object_is_created_under_the_first_releases_lock_too(bucket, monkeypatch) -> None:
-    bucket.swap_format_1({"a": b"1"}, {})
-    assert not bucket.swap_format_1({"a": b"2"}, {})
+def test_an_object_is_created_under_the_lock(bucket, monkeypatch) -> None:
     monkeypatch.setattr(directory, "LOCK_WAIT_S", -1)
 
-    with bucket._locked("index.lock"), pytest.raises(StoreUnavailable, match="has held"):
+    with bucket._locked(), pytest.raises(StoreUnavailable, match="has held"):
         bucket.create("a", b"data")
+
+
+def test_an_index_of_format_1_is_replaced_only_if_it_is_unchanged(bucket) -> None:
+    bucket.swap_format_1({"a": b"1"}, {})
+
+    assert not bucket.swap_format_1({"a": b"2"}, {})
 
 
 def test_an_error_without_a_number_is_still_named(bucket: DirectoryBucket, monkeypatch) -> None:
