@@ -155,7 +155,7 @@ class S3Bucket:
         try:
             register = self._get(name, **options)
         except StoreUnavailable as error:
-            if _status_of(error) == HTTPStatus.INTERNAL_SERVER_ERROR:
+            if _status(error.__cause__) == HTTPStatus.INTERNAL_SERVER_ERROR:
                 # A read has no effect, so its outcome is not unknown. This is how a server reports an
                 # unreadable object.
                 raise StoreUnavailable(str(error), reason="io") from error
@@ -256,7 +256,7 @@ class S3Bucket:
                 return self._put(name, data, IfNoneMatch="*")
             return self._put(name, data, IfMatch=version.strip('"') if bare_etags else version)
         except StoreUnavailable as error:
-            if _status_of(error) != HTTPStatus.NOT_IMPLEMENTED:
+            if _status(error.__cause__) != HTTPStatus.NOT_IMPLEMENTED:
                 raise
             raise StoreUnavailable(
                 f"{self.url}: the service does not support conditional writes (status 501 for If-None-Match "
@@ -378,11 +378,6 @@ def _config(factor: int) -> Config:
     )
 
 
-def _status_of(error: StoreUnavailable) -> int:
-    """Returns the status of the response after which `_Connection.request` gave up, or 0."""
-    return _status(error.__cause__) if isinstance(error.__cause__, ClientError) else 0
-
-
 def _code(error: Exception) -> str:
     """Returns an error code such as "NoSuchKey" or "ReadTimeoutError"."""
     if isinstance(error, ClientError):
@@ -399,7 +394,7 @@ def _explanation(error: Exception) -> str:
     return "" if "".join(words) == _code(error) else " ".join(words)
 
 
-def _status(error: Exception) -> int:
+def _status(error: BaseException | None) -> int:
     """Returns the HTTP status, or 0 if there was no response."""
     if isinstance(error, ClientError):
         return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
