@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from raftkv.backup.buckets.urls import check_url
 from raftkv.backup.layout.markers import has_copied_values, load_move, mark_copied_values
-from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.snapshots import PublishedSnapshots, read_object_table
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Recovered
 from raftkv.backup.reading.replay import Reporter, StepProgress
@@ -22,14 +22,13 @@ from raftkv.backup.repair.check import Check, problem_with
 from raftkv.backup.tiered.copying import copy_values, describe_lost, live_objects, read_pieces
 from raftkv.backup.tiered.objects import Objects
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing
-from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
+from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import MoveValues, PutReference
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import BOOTSTRAP_INDEX, Item
 from raftkv.restore.locations import new_store_url
 from raftkv.storage.snapshot.codec import Manifest
-from raftkv.storage.snapshot.loader import read_section
 from raftkv.storage.snapshot.store import Reader
 from raftkv.system.units import readable_size
 
@@ -55,16 +54,13 @@ def has_values(machine: Machine) -> bool:
 
 def snapshot_has_values(reader: Reader, manifest: Manifest) -> bool:
     """Like `has_values`, without loading the snapshot."""
-    return has_values(_only_objects(reader, manifest))
+    return any(stored.state == "live" for stored in _object_table(reader, manifest).scan())
 
 
-def _only_objects(reader: Reader, manifest: Manifest) -> Machine:
-    """Returns a state machine with only the snapshot's table of the objects that hold offloaded values."""
-    machine = Machine()
-    if manifest.membership.level >= WITH_STORED_VALUES:  # Otherwise there are none, so no chunk is read.
-        for page in read_section(reader, manifest, Section.OBJECTS):
-            machine.objects.table.extend(page.keys, page.records)
-    return machine
+def _object_table(reader: Reader, manifest: Manifest) -> ObjectTable:
+    if manifest.membership.level < WITH_STORED_VALUES:  # There are no objects, so no chunk is read.
+        return ObjectTable([])
+    return read_object_table(reader, manifest)
 
 
 def value_bytes(backup: Timeline, numbers: Collection[int]) -> int | None:
@@ -74,7 +70,7 @@ def value_bytes(backup: Timeline, numbers: Collection[int]) -> int | None:
     newest = backup.catalogue.newest_intact
     try:
         if numbers and newest is not None:
-            table = _only_objects(backup.snapshots, backup.snapshots.manifest(newest.snapshot)).objects
+            table = _object_table(backup.snapshots, backup.snapshots.manifest(newest.snapshot))
             sizes = {each.number: each.size for each in table.scan() if each.state != "reserved"}
         if not sizes.keys() >= set(numbers):
             for command in backup.commands_after(BOOTSTRAP_INDEX if newest is None else newest.index):
@@ -101,7 +97,7 @@ def free_unused_values(snapshots: PublishedSnapshots) -> int:
     for upload in catalogue.snapshots:
         try:
             manifest = snapshots.manifest(upload.snapshot)
-            table = _only_objects(snapshots, manifest).objects
+            table = _object_table(snapshots, manifest)
         except (SnapshotDamaged, SnapshotMissing):
             return 0  # The snapshot may yet be repaired, and could need any of the objects.
         listed = manifest.membership.stores
