@@ -198,7 +198,7 @@ def read_pieces(source: Objects, reference: Reference) -> Iterator[bytes]:
     bytes never look complete. Raises ValueLost or StoreUnavailable."""
     number, offset, end = reference.object, reference.offset, reference.offset + reference.length
     if reference.length <= PART_BYTES:
-        yield source.read_value(number, offset, reference.length, reference.digest)
+        yield from source.read_values([reference])
         return
     digest = hashlib.sha256()
     for start in range(offset, end, PART_BYTES):

@@ -134,11 +134,6 @@ class Objects:
         """Returns one part of an object of `size` bytes."""
         return self.read(number, part * PART_BYTES, min(PART_BYTES, size - part * PART_BYTES))
 
-    def read_value(self, number: int, offset: int, length: int, digest: bytes) -> bytes:
-        """Returns the value at this range, whose SHA-256 must be `digest`."""
-        (value,) = self.read_values([Reference(number, offset, length, digest)])
-        return value
-
     def read_values(self, references: Sequence[Reference]) -> list[bytes]:
         """Returns values of one object, by reading the one range that covers them all."""
         number, start = references[0].object, min(each.offset for each in references)

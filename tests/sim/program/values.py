@@ -188,7 +188,7 @@ class StoredValues:
 
     def _verify(self, reference: Reference) -> None:
         try:
-            self._objects.read_value(reference.object, reference.offset, reference.length, reference.digest)
+            self._objects.read_values([reference])
         except ValueLost as error:
             raise Violation("dangling reference", f"{reference}: {error}") from None
 

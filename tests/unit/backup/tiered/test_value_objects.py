@@ -11,7 +11,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.tiered.objects import BLOCK_BYTES, PART_BYTES, Objects, parse_part_name
 from raftkv.backup.tiered.store import READ_THREADS, ValueStore
 from raftkv.errors import StoreUnavailable, ValueLost
-from raftkv.model import Membership
+from raftkv.model import Membership, Reference
 from raftkv.storage.encryption import MAGIC
 from tests.sim.bucket import MemoryBucket
 
@@ -42,7 +42,7 @@ def test_every_range_reads_back_across_block_and_part_boundaries(objects):
         for length in (0, 1, 2, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 2, 3 * BLOCK_BYTES):
             expected = DATA[offset : offset + length]
             assert objects.read(7, offset, len(expected)) == expected
-            assert objects.read_value(7, offset, len(expected), digest(expected)) == expected
+            assert objects.read_values([Reference(7, offset, len(expected), digest(expected))]) == [expected]
 
 
 def test_an_object_can_be_written_part_by_part_and_removed_without_a_listing(objects, raw):
@@ -69,7 +69,7 @@ def test_a_damaged_part_is_an_error_and_never_a_wrong_value(objects, raw, damage
         raw.write([(name, changed[damage])])
     for read in (
         lambda: objects.read(7, PART_BYTES, 1000),
-        lambda: objects.read_value(7, PART_BYTES, 1000, digest(DATA[PART_BYTES:][:1000])),
+        lambda: objects.read_values([Reference(7, PART_BYTES, 1000, digest(DATA[PART_BYTES:][:1000]))]),
         lambda: objects.read_part(7, 1, len(DATA)),
     ):
         with pytest.raises(ValueLost, match=name) as caught:
