@@ -362,15 +362,13 @@ class BackupHistory(Timeline):
         for cluster in related:
             with suppress(RaftkvError):
                 if cluster in stored:
-                    BackupHistory(self.store, cluster)._check_restorable(target)
+                    other = BackupHistory(self.store, cluster)
+                    other._reach(target, other._replayer())  # raises unless that state can be restored
                     relation = "successor" if is_later else "predecessor"
                     return f". Its {relation} has that state: pass --cluster {cluster}"
         if elsewhere := [cluster for cluster in related if cluster not in stored]:
             return f". For a state of its predecessor {elsewhere[0]}, use that cluster's backup store"
         return ""
-
-    def _check_restorable(self, target: Target) -> None:
-        self._reach(target, self._replayer())
 
     def _confirmed(self, nearest: Sequence[RestorePoint], replayer: Replayer) -> list[RestorePoint]:
         """Returns the states that really can be restored. The log before a candidate may have a gap

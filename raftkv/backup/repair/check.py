@@ -36,7 +36,6 @@ from raftkv.backup.repair.backups import StoredBackups
 from raftkv.backup.tiered.copying import (
     THREADS,
     Lost,
-    affects_keys,
     copy_values,
     describe_lost,
     live_objects,
@@ -61,8 +60,11 @@ KEYS_AT_ONCE: Final = 250_000
 
 
 def problem_with(machine: Machine, objects: Objects, lost: Lost) -> str:
-    """Says why a state without the `lost` objects is not intact, or returns ""."""
-    return describe_lost(machine, objects, lost) if affects_keys(machine, objects, lost) else ""
+    """Says why a state without the `lost` objects is not intact, or returns "". A loss that affects only the
+    revision history is ignored."""
+    if not lost or next(lost_keys(machine, objects, lost), None) is None:
+        return ""
+    return describe_lost(machine, objects, lost)
 
 
 @dataclass(frozen=True, slots=True)

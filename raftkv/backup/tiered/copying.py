@@ -174,11 +174,6 @@ def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:
             yield key
 
 
-def affects_keys(machine: Machine, source: Objects, lost: Lost) -> bool:
-    """Whether a current key has lost its value. A loss that affects only the revision history is ignored."""
-    return bool(lost) and next(lost_keys(machine, source, lost), None) is not None
-
-
 def describe_lost(machine: Machine, source: Objects, lost: Lost) -> str:
     """Names the first lost objects and keys."""
     keys = list(islice(lost_keys(machine, source, lost), EXAMPLES_MAX + 1))
