@@ -119,21 +119,17 @@ async def read_range(
 
     A whole value is also verified against its digest. That is known only at the end, so the last piece is
     held back: a client that gets all the bytes has got the right ones."""
-    if len(offsets) < reference.length:
-        async with aclosing(_read_pieces(reader, reference, offsets)) as pieces:
-            async for piece in pieces:
-                yield piece
-        return
     loop = asyncio.get_running_loop()
     digest = hashlib.sha256()
     left = reference.length
     async with aclosing(_read_pieces(reader, reference, offsets)) as pieces:
         async for piece in pieces:
-            await loop.run_in_executor(None, digest.update, piece)
-            left -= len(piece)
-            if not left and digest.digest() != reference.digest:
-                # This reports the object for repair, and raises ValueLost.
-                await reader.submit(lambda objects: objects.reject(reference.object))
+            if len(offsets) >= reference.length:
+                await loop.run_in_executor(None, digest.update, piece)
+                left -= len(piece)
+                if not left and digest.digest() != reference.digest:
+                    # This reports the object for repair, and raises ValueLost.
+                    await reader.submit(lambda objects: objects.reject(reference.object))
             yield piece
 
 
