@@ -182,7 +182,7 @@ class Migration:
             self._target, self._replica = identity, None
         await self._wait_until_found(membership, recorded, identity)
         await self._job.call(partial(self._check_history, target, origin, cluster))
-        is_same_history = backup.divergence is None
+        is_same_history = backup.log_shipper.divergence is None
         start = partial(
             markers.record_start,
             target,
@@ -205,7 +205,7 @@ class Migration:
             backup.resume()
             raise
         # If the old store has another history, so do its mirrors, and they are dropped from the list.
-        kept = membership.copies if backup.divergence is None else ()
+        kept = membership.copies if backup.log_shipper.divergence is None else ()
         copies = tuple(each for each in kept if each.id != identity.id)
         backup.switch_to(
             StoreList(identity, copies, membership.leaving if record is None else record.previous)
@@ -232,12 +232,13 @@ class Migration:
         keeps_values = self._member.machine.objects.is_configured
         if not (keeps_values or await self._job.call(partial(self._stores.own.has_backups, cluster))):
             return False  # Without `--values-in-store`, an empty location is a fresh start.
-        backup.compare_soon()
-        await _poll(lambda: backup.is_confirmed or backup.divergence is not None, COMPARE_POLLS)
-        if not backup.is_confirmed and backup.divergence is None and backup.was_confirmed:
+        shipper = backup.log_shipper
+        shipper.compare_soon()
+        await _poll(lambda: shipper.is_confirmed or shipper.divergence is not None, COMPARE_POLLS)
+        if not shipper.is_confirmed and shipper.divergence is None and shipper.was_confirmed:
             # A slow comparison is no reason to leave the backups behind.
             raise StoreUnavailable(f"the log in {backup.store.url} has not been read yet", reason="timed_out")
-        return backup.is_confirmed
+        return shipper.is_confirmed
 
     async def _wait_until_found(
         self, membership: Membership, recorded: StoreIdentity, store: StoreIdentity

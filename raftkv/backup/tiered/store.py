@@ -118,17 +118,17 @@ class ValueStore:
     @property
     def divergence(self) -> StoreUnavailable | None:
         """How the store's history differs from this node's, if the backup has found that it does."""
-        return None if self.backup is None else self.backup.divergence
+        return None if self.backup is None else self.backup.log_shipper.divergence
 
     @property
     def is_confirmed(self) -> bool:
         """False while a backup has yet to confirm that the store has this node's history."""
-        return self.backup is None or self.backup.is_confirmed
+        return self.backup is None or self.backup.log_shipper.is_confirmed
 
     @property
     def rollbacks(self) -> int:
         """How often the store was found to lack log entries that it once had."""
-        return 0 if self.backup is None else self.backup.rollbacks
+        return 0 if self.backup is None else self.backup.log_shipper.rollbacks
 
     @property
     def recorded(self) -> StoreIdentity | None:
@@ -172,17 +172,17 @@ class ValueStore:
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         await pool.submit(self.check_identity, timeout_s=timeout_s)
-        while (backup := self.backup) is not None and not backup.was_confirmed:
+        while (backup := self.backup) is not None and not backup.log_shipper.was_confirmed:
             self.check_history()
             if clock() + CONFIRM_POLL_S >= deadline:
                 raise self._unconfirmed()
-            backup.compare_soon()
+            backup.log_shipper.compare_soon()
             await asyncio.sleep(CONFIRM_POLL_S)
 
     def check_before_deleting(self, objects: Objects) -> None:
         """Like `check_identity`, but also makes sure that no other history has appeared in the store."""
         self.check_identity(objects)
-        if (backup := self.backup) is not None and not backup.is_still_confirmed():
+        if (backup := self.backup) is not None and not backup.log_shipper.is_still_confirmed():
             raise self._unconfirmed()
 
     def _unconfirmed(self) -> StoreUnavailable:

@@ -61,7 +61,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 for module in (reservations, offload)
             ),
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
-            Edit(store.ValueStore, "wait_until_writable", "not backup.was_confirmed", "False"),
+            Edit(store.ValueStore, "wait_until_writable", "not backup.log_shipper.was_confirmed", "False"),
         ),
         episode="old_disks",
         seed=7,

@@ -66,7 +66,7 @@ def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
         clock=lambda: now_s,
     )
     recorded = source.store.identify(CLUSTER, None)
-    assert (backup.is_confirmed, backup.archived(), backup.log_status()) == (False, NO_END, None)
+    assert (backup.log_shipper.is_confirmed, backup.archived(), backup.log_status()) == (False, NO_END, None)
 
     journal = [(b"", applied, TERM)]
     for _ in range(2):
@@ -74,10 +74,15 @@ def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
         backup.advance(Position(TERM, journal, applied, 0), None, recorded)
 
     has_diverged = applied < 8
-    assert (backup.is_confirmed, backup.status().state == "failing") == (not has_diverged, has_diverged)
-    assert ("has entries up to 8, and this cluster's log ends at 7" in str(backup.divergence)) == has_diverged
+    assert (backup.log_shipper.is_confirmed, backup.status().state == "failing") == (
+        not has_diverged,
+        has_diverged,
+    )
+    assert (
+        "has entries up to 8, and this cluster's log ends at 7" in str(backup.log_shipper.divergence)
+    ) == has_diverged
     backup.advance(Position(None, journal, applied, 0), None, recorded)
-    assert backup.divergence is None
+    assert backup.log_shipper.divergence is None
 
 
 def test_a_store_with_the_same_url_is_found_on_another_route_and_named_by_its_id() -> None:

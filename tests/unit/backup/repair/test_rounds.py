@@ -25,6 +25,7 @@ from raftkv.backup.repair.maintenance import POLL_S
 from raftkv.backup.repair.replica import SUSPECT_MS, PassOutcome, Replica
 from raftkv.backup.repair.schedule import next_batch
 from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.log_shipper import LogShipper
 from raftkv.backup.shipping.snapshot_shipper import SnapshotShipper
 from raftkv.backup.status import MoveStatus
 from raftkv.backup.tiered.garbage import Collector
@@ -122,7 +123,7 @@ async def test_a_slow_comparison_delays_a_move_instead_of_dropping_the_backups(l
     monkeypatch.setattr("raftkv.backup.repair.migration.COMPARE_POLLS", 0)
     leader.restart(NEW)
 
-    with patch.object(Backup, "is_confirmed", False):
+    with patch.object(LogShipper, "is_confirmed", False):
         await leader.jobs["switch_store"]()
     leader.back_up()
     assert leader.membership.store.url == OLD
@@ -330,8 +331,8 @@ def test_the_votes(own: str, nominees: dict[str, str], agrees: bool, other: str)
 async def test_a_move_does_not_wait_for_a_history_that_is_known_to_differ(leader, monkeypatch) -> None:
     leader.restart(NEW)
     monkeypatch.setattr(migration, "asyncio", sleeps := AsyncMock())
-    monkeypatch.setattr(Backup, "is_confirmed", False)
-    monkeypatch.setattr(Backup, "divergence", StoreUnavailable("it differs", reason="other_history"))
+    monkeypatch.setattr(LogShipper, "is_confirmed", False)
+    monkeypatch.setattr(LogShipper, "divergence", StoreUnavailable("it differs", reason="other_history"))
 
     await leader.jobs["switch_store"]()
 
@@ -667,7 +668,7 @@ async def test_without_a_mirror_any_round_ends_a_followers_count_of_unmirrored_b
 
 
 async def test_a_leader_that_has_not_compared_its_history_tries_again_soon(leader: Leader) -> None:
-    leader.backup = Mock(is_confirmed=False, divergence=None)
+    leader.backup = Mock(log_shipper=Mock(is_confirmed=False, divergence=None))
 
     assert await leader.jobs["scrub"]() == POLL_S
 
@@ -737,8 +738,8 @@ async def test_a_new_leader_waits_for_its_comparison_before_it_leaves_backups_be
     leader, monkeypatch
 ) -> None:
     leader.restart(NEW)
-    monkeypatch.setattr(Backup, "is_confirmed", False)
-    confirm = AsyncMock(side_effect=lambda _: monkeypatch.setattr(Backup, "is_confirmed", True))
+    monkeypatch.setattr(LogShipper, "is_confirmed", False)
+    confirm = AsyncMock(side_effect=lambda _: monkeypatch.setattr(LogShipper, "is_confirmed", True))
     monkeypatch.setattr(migration, "asyncio", Mock(sleep=confirm))
 
     await leader.jobs["switch_store"]()
@@ -750,7 +751,7 @@ async def test_backups_of_a_store_that_is_out_of_reach_are_not_waited_for(leader
     leader.restart(NEW)
     leader.buckets[OLD].reachable = False
     monkeypatch.setattr(Backup, "is_idle", False)
-    asked = spy(Backup, "compare_soon")
+    asked = spy(LogShipper, "compare_soon")
 
     await leader.jobs["switch_store"]()
 
@@ -815,7 +816,10 @@ async def test_what_the_scrub_finds_reaches_the_backups(
 
 
 async def test_no_suspect_is_reported_to_a_store_with_another_history(leader: Leader) -> None:
-    leader.term, leader.backup = None, Mock(divergence=StoreUnavailable("diverged", reason="other_history"))
+    leader.term, leader.backup = (
+        None,
+        Mock(log_shipper=Mock(divergence=StoreUnavailable("diverged", reason="other_history"))),
+    )
     leader.values.suspects.add(1)
 
     await leader.jobs["scrub"]()

@@ -431,16 +431,16 @@ def test_a_leader_that_cannot_read_the_store_stops_trusting_it(tmp_path: Path) -
     node = Node(tmp_path, bucket)
     node.write(3)
     node.run()
-    assert node.backup.is_confirmed
+    assert node.backup.log_shipper.is_confirmed
 
     bucket.reachable = False
     node.write(1)
     node.run()
-    assert not node.backup.is_confirmed
+    assert not node.backup.log_shipper.is_confirmed
 
     bucket.reachable = True
     node.run()
-    assert node.backup.is_confirmed
+    assert node.backup.log_shipper.is_confirmed
 
 
 @pytest.mark.parametrize(("interval_s", "is_probed"), [(1, False), (0, True)])
@@ -486,7 +486,7 @@ def test_a_node_that_is_about_to_lead_does_not_read_the_store_twice(tmp_path: Pa
     for _ in range(2):
         node.backup.advance(now, None, node.identity)
 
-    assert node.backup.is_confirmed != is_elected
+    assert node.backup.log_shipper.is_confirmed != is_elected
 
 
 @pytest.mark.parametrize("has_backups", [False, True])

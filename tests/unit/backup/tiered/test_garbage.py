@@ -86,7 +86,9 @@ async def test_nothing_is_deleted_in_another_store(node: Node, is_forgotten: boo
 async def test_nothing_is_deleted_or_written_in_a_store_with_another_history(node: Node) -> None:
     number = node.upload(b"key")
     condemn(node, b"key")
-    node.backup = Mock(divergence=StoreUnavailable("it has diverged", reason="other_history"))
+    node.backup = Mock(
+        log_shipper=Mock(divergence=StoreUnavailable("it has diverged", reason="other_history"))
+    )
 
     with pytest.raises(StoreUnavailable, match="diverged"):
         await node.collector.collect()

@@ -237,10 +237,10 @@ def test_a_store_that_was_found_is_not_looked_for_again(leader: Leader, monkeypa
 
 
 def test_another_history_is_an_error_and_an_undecided_one_only_stops_deletions(leader: Leader) -> None:
-    leader.backup = Mock(is_confirmed=False, divergence=None)
+    leader.backup = Mock(log_shipper=Mock(is_confirmed=False, divergence=None))
     assert not leader.values.may_delete()
 
-    leader.backup.divergence = StoreUnavailable("it has diverged", reason="other_history")
+    leader.backup.log_shipper.divergence = StoreUnavailable("it has diverged", reason="other_history")
     with pytest.raises(StoreUnavailable, match="diverged"):
         leader.values.may_delete()
 
