@@ -110,14 +110,13 @@ def _verify_state(check: Check, cluster: str) -> Verified:
         check.record_snapshot(cluster, snapshot.id)
     if problem := replace(check, threads=value_threads()).problem_with_values(cluster, machine):
         raise SnapshotDamaged(problem)
-    time_ms = recovered.time_ms or (0 if snapshot is None else snapshot.time_ms)
     return Verified(
         coverage=Coverage.FULL,
         snapshot=None if snapshot is None else snapshot.id,
         snapshot_bytes=0 if snapshot is None else snapshot.bytes,
         index=machine.applied_index,
         revision=machine.revision,
-        time=text_of(time_ms) if time_ms else None,
+        time=text_of(recovered.last_write_ms) if recovered.last_write_ms else None,
         keys=machine.keys,
         log_entries=recovered.entries,
         bypassed_damage=tuple(recovered.damage),
