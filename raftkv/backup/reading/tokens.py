@@ -10,7 +10,7 @@ with the tokens that its source had at the time.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import reduce
 
 import msgspec
@@ -99,11 +99,12 @@ def _raise_level(machine: Machine, level: int) -> None:
 
 
 def _with_downloads(timeline: Timeline, newest: Download) -> Download:
-    """Brings the tokens of the newest snapshot up to the latest download that continues its history."""
+    """Brings the tokens of the newest snapshot up to the latest download that continues its history.
+    If several histories do, a token must be valid in all."""
     snapshots = timeline.catalogue.snapshots
-    downloads = (_load_download(timeline.store, each) for each in snapshots)
-    if later := [each for each in downloads if each is not None and precedes(newest, each)]:
-        return reduce(Download.merged, later)
+    records = filter(None, (_load_download(timeline.store, each) for each in snapshots))
+    if later := [each for record in records for each in record.tables if precedes(newest, each)]:
+        return reduce(Download.common_with, _latest_in_each_history(later))
     if (shared := _shared_download(timeline, newest.index)) is None:
         return replace(newest, time_ms=max((time_of(each.snapshot) for each in snapshots), default=0))
     newest = replace(newest, time_ms=shared.time_ms)
@@ -160,7 +161,6 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
     epochs: tuple[Epoch, ...]
     records: _Records
     time_ms: int = 0  # the Unix time up to which it has every revocation, for messages
-    warning: str = ""  # why the snapshot beside it may be older than its time says
 
     @classmethod
     def in_machine(cls, machine: Machine) -> Download:
@@ -186,12 +186,6 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
         tokens.load()
         return tokens
 
-    def merged(self, other: Download) -> Download:
-        """Returns the later of the two or, if neither is, what they have in common."""
-        if precedes(self, other) == precedes(other, self):
-            return other.common_with(self)
-        return other if precedes(self, other) else self
-
     def common_with(self, other: Download) -> Download:
         """Revokes each token and user that `other` lacks, or has differently."""
         theirs = other.table()
@@ -214,6 +208,25 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, records=_records_of(tokens))
 
 
+def _latest_in_each_history(tables: Iterable[Download]) -> tuple[Download, ...]:
+    """Two tables of the same entry are merged, because either may know of later revocations."""
+    latest: list[Download] = []
+    for table in tables:
+        same = (each for each in latest if precedes(each, table) and precedes(table, each))
+        merged = reduce(Download.common_with, same, table)
+        latest = [each for each in latest if not precedes(each, table)]
+        if not any(precedes(table, each) for each in latest):
+            latest.append(merged)
+    return tuple(latest)
+
+
+class _DownloadRecord(msgspec.Struct, frozen=True):
+    """`<upload>.download`. A snapshot can be downloaded again after a rollback, from another history."""
+
+    tables: tuple[Download, ...]
+    warning: str = ""  # why the snapshot beside it may be older than its time says
+
+
 class _SharedDownload(msgspec.Struct, frozen=True, kw_only=True):
     """`<cluster>.download`, which served a whole directory up to 0.11.0. It names no history, and has either
     the table or the IDs of the valid tokens. It is ignored once the store has a log entry after `index`."""
@@ -230,8 +243,8 @@ def _records_of(tokens: TokenTable) -> _Records:
     return tuple(zip(keys, records, strict=True))
 
 
-def _load_download(store: BackupStore, upload: Upload) -> Download | None:
-    return store.load(upload.download_object, Download).document
+def _load_download(store: BackupStore, upload: Upload) -> _DownloadRecord | None:
+    return store.load(upload.download_object, _DownloadRecord).document
 
 
 def _shared_download(timeline: Timeline, last_index: int) -> _SharedDownload | None:
@@ -249,8 +262,8 @@ def staleness_of(timeline: Timeline) -> str:
     return "" if download is None else download.warning
 
 
-def save_download(store: BackupStore, upload: Upload, download: Download) -> None:
+def save_download(store: BackupStore, upload: Upload, download: Download, warning: str) -> None:
     """If the snapshot was downloaded before, what that download knew of revocations still counts."""
-    before, version = store.load(upload.download_object, Download)
-    merged = download if before is None else before.merged(download)
-    store.save(upload.download_object, replace(merged, warning=download.warning), version)
+    before, version = store.load(upload.download_object, _DownloadRecord)
+    tables = _latest_in_each_history((*(before.tables if before else ()), download))
+    store.save(upload.download_object, _DownloadRecord(tables, warning), version)

@@ -332,12 +332,12 @@ MUTANTS = (
         "the last download's tokens serve the whole directory",
         (
             Edit(tokens, "_load_download", "upload.download_object", "upload.name[:32] + '.tokens'"),
-            Edit(tokens, "_with_downloads", "and precedes(newest, each)", ""),
+            Edit(tokens, "_with_downloads", "if precedes(newest, each)", ""),
             Edit(
                 download,
                 "save_download",
-                "download if before is None else before.merged(download)",
-                "download",
+                "before.tables if before else ()",
+                "()",
             ),
             Edit(
                 download, "save_download", "load(upload.download_object", "load(upload.name[:32] + '.tokens'"

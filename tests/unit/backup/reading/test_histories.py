@@ -306,6 +306,25 @@ def test_a_later_download_of_an_older_snapshot_brings_the_later_tokens() -> None
     assert valid_tokens(older) == valid_tokens(latest) == {new.id}
 
 
+@pytest.mark.parametrize("order", ["all", "lal", "lla"])
+def test_a_copy_from_before_two_histories_keeps_the_revocations_of_both(order: str) -> None:
+    """Each letter is a download of the same snapshot, from the abandoned or the live history."""
+    first, (kept, revoked, added) = Disk(), (make_token(("admin", b"")).record for _ in range(3))
+    first.apply(CreateToken(kept), CreateToken(revoked))
+    shared, live = first.copy("shared"), Disk(first.machine)
+    first.apply(RevokeToken(revoked.id))
+    live.apply(CreateToken(added))
+    later = Disk(live.machine)
+    store = store_at("nightly")
+    for disk in ({"a": first, "l": later}[each] for each in order):
+        disk.apply(Put(b"app", b"later"))
+        table = tokens.Download.in_machine(disk.machine)
+        tokens.save_download(store, store.catalogue(A).snapshot(shared), table, "")
+
+    assert valid_tokens(shared) == {kept.id}
+    assert valid_tokens(live.copy("live")) == {kept.id, revoked.id, added.id}
+
+
 def test_a_download_by_id_also_fails_if_it_adds_another_history() -> None:
     first = Disk()
     shared, live = first.save("store"), Disk(first.machine)
