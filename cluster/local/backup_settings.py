@@ -98,7 +98,7 @@ def choose_backups(
 
 
 def have_backups_ended(data_dir: Path) -> bool:
-    """Whether an earlier run has ended the cluster's backups with `--no-snapshots`."""
+    """Whether an earlier run has ended the cluster's backups with `--no-snapshots`, or this is a copy."""
     return _load(data_dir, ignores_damage=True).have_ended
 
 
@@ -142,7 +142,9 @@ def _load(data_dir: Path, *, ignores_damage: bool, outlives_members: bool = Fals
             by_url[url] = BackupSettings(url, key_file and str(key_file), variables)
         is_original = known["data_dir"] == str(data_dir.resolve())
         current = moved.get(known["url"], known["url"] if is_original else "")
-        saved = _Saved(by_url.get(current), by_url, have_ended=known["url"] is None)
+        # After a rename, the nodes ask for their store. They would send a copy to its original's.
+        is_copy = not is_original and has_members(Path(known["data_dir"]))
+        saved = _Saved(by_url.get(current), by_url, have_ended=known["url"] is None or is_copy)
         return saved if outlives_members or has_members(data_dir) else nothing
     except FileNotFoundError:
         return nothing

@@ -146,9 +146,9 @@ def resolve_settings(
             )
     if chosen != saved and not nodes_in(data_dir):
         _save(record, chosen._asdict())
-    elif chosen.auth != saved.auth:
+    elif chosen != saved:
         raise click.UsageError(
-            f"the cluster is running {'with' if saved.auth else 'without'} tokens. Stop it first, with "
+            f"the cluster is running without {'--auth' if auth else '--no-auth'}. Stop it first, with "
             f"`{command_for('down', data_dir)}`."
         )
     return chosen

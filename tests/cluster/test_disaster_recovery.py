@@ -123,7 +123,7 @@ def test_a_local_restore_requires_the_tokens_until_told_otherwise(port):  # noqa
     shutil.copy(DATA / "admin-token", "new")
     detach("--data-dir=new", "--auth")
     assert get(f"{url}/v1/kv/any").status == 401
-    assert "running with tokens" in detach("--data-dir=new", "--no-auth", code=2)
+    assert "running without --no-auth" in detach("--data-dir=new", "--no-auth", code=2)
     for flags in (["--no-auth"], []):  # The choice is saved.
         stop()
         detach("--data-dir=new", *flags)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 
 import pytest
 
@@ -45,6 +46,12 @@ def test_only_a_run_without_the_store_counts_as_its_end(data, tmp_path):
     assert not have_backups_ended(copy)
     start(copy, reuses_store=False)
     assert have_backups_ended(copy)
+
+
+def test_a_copy_starts_without_a_store_while_its_original_exists(data, tmp_path):
+    start(data, "file:///store")
+    copy = shutil.copytree(data, tmp_path / "copy")
+    assert (have_backups_ended(copy), have_backups_ended(data)) == (True, False)
 
 
 def test_a_store_keeps_its_key_while_it_is_not_in_use(data, tmp_path):
