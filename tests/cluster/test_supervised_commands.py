@@ -252,6 +252,21 @@ def test_a_run_whose_remaining_work_is_stopped_is_no_success(holder: Holder, com
     assert len(list(holder.client.queue("name").jobs())) == 1
 
 
+@pytest.mark.parametrize("command", ["lock", WORK])
+def test_the_sleep_of_a_killed_timeout_is_stopped_without_a_wait(holder: Holder, command: str) -> None:
+    sleep = "sh -c 'echo $$ > new; mv new child; exec sleep 600'"
+    holder.start(command, f"({sleep}; touch late) & {AWAIT_CHILD}; kill $!")
+    assert (holder.process.wait(HANG_S), holder.child_runs(), holder.claims()) == (0, False, [])
+
+
+def test_work_that_follows_a_sleep_is_awaited(holder: Holder) -> None:
+    sleep = "sh -c 'echo $$ > new; mv new child; exec sleep 600'"
+    holder.start("lock", f"({sleep}; echo done > late) & {AWAIT_CHILD}", caller=KEEPS_ERRORS)
+    wait_until(lambda: WAITING in holder.read("errors"), "the message")
+    os.kill(int(holder.read("child")), signal.SIGKILL)
+    assert (holder.process.wait(HANG_S), holder.read("late")) == (0, "done\n")
+
+
 def test_ctrl_c_interrupts_the_wait_for_remaining_work(holder: Holder) -> None:
     caller = (
         f'exec setsid --ctty --wait bash -c \'"$@" 2> errors; touch after\' bash "$@" <&{holder.terminal}'
