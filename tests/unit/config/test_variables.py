@@ -33,6 +33,11 @@ def test_an_unknown_variable_warns_with_the_nearest_name() -> None:
     assert (result.exit_code, "did you mean RAFTKV_ENDPOINTS?" in result.stderr) == (0, True)
 
 
+def test_the_variables_of_a_job_do_not_warn() -> None:
+    job = {f"RAFTKV_JOB_{name}": "1" for name in ("ID", "ATTEMPT", "LOCK", "TOKEN")}
+    assert not load(FLAGS, SECRET | job).warnings
+
+
 def test_no_variable_of_the_latest_release_or_of_kubernetes_warns() -> None:
     recorded = json.loads((LATEST.golden / "surface.json").read_text())["variables"]
     released = set(recorded) - {"RAFTKV_REJOIN", "RAFTKV_WORKERS"}  # These had no effect, and are removed.

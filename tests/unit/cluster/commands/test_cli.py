@@ -394,6 +394,15 @@ def test_write_can_be_conditional_on_holding_a_lock(
     assert (result.exit_code, "lock_lost" in result.stderr) == (4, True)
 
 
+@pytest.mark.parametrize(("lock", "token"), [("outer", 57), ("job", 58)])
+def test_a_write_under_a_job_has_the_token_of_the_lock_that_it_names(monkeypatch, lock, token) -> None:
+    for name, value in {"LOCK_TOKEN": "57", "JOB_LOCK": "job", "JOB_TOKEN": "58"}.items():
+        monkeypatch.setenv(f"RAFTKV_{name}", value)
+    with node(written()) as fake:
+        assert run_against(fake, "kv", "put", "k", "v", "--lock", lock).exit_code == 0
+    assert f"lock={lock}&token={token}" in fake.requests[0].target
+
+
 def test_a_ttl_is_removed_only_by_name_even_on_a_node_of_the_previous_release() -> None:
     unknown = {"status": 400, "code": "bad_request", "detail": "query parameter 'no_ttl': unknown parameter"}
     with node(Reply(400, json.dumps(unknown | {"outcome": "not_applied"}).encode()), written()) as fake:
