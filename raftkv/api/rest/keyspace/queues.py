@@ -122,6 +122,8 @@ def _decode_add(request: Request) -> RequestPlan:
     reject_encoding(request)
     if len(value) > limits.body_bytes_max:
         raise body_too_large(limits, len(value))
+    if not queue:  # Jobs that are in such a queue already can still be claimed.
+        raise BadRequest("query parameter queue: must not be empty")
     check_queue_name(queue, "query parameter queue", limits)
     return _plan(request, _adding(request, check_value(value, "body", limits)), 201)
 

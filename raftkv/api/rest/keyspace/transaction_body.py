@@ -287,7 +287,7 @@ def _operation(body: OperationBody, at: str, limits: Limits, level: int) -> Any:
 
 def _enqueue(body: EnqueueBody, at: str, limits: Limits) -> Enqueue:
     queue = optional_bytes(body, "queue", at)
-    if queue is None:
+    if not queue:
         raise BadRequest(f"{at}: names no queue; expected queue or queue_base64")
     check_queue_name(queue, f"{at}.queue", limits)
     value, _ = parse_value(body.value, body.base64, body.json, None, at, limits)
@@ -299,6 +299,10 @@ def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Lim
     """Builds an operation that has both forms. It applies to a range unless it names a key."""
     start, end = _range(payload, at, limits, narrows=name != "delete")
     if optional_bytes(payload, "key", at) is None:
+        if name == "delete" and not start and end is None:
+            raise BadRequest(
+                f'{at}: an empty prefix or start matches every key. To delete all, set start to "\\u0000"'
+            )
         ranged = ON_RANGE[name]
         return ranged.of(start, end, parse_arguments(payload, ranged.parameters, at, limits), limits)
     for parameter in ON_RANGE[name].parameters:
