@@ -348,7 +348,7 @@ class _Copy:
         """Returns whether the pair needs a write. Otherwise, it counts the pair as skipped, unchanged or
         conflicting. Until writing has begun, a conflict raises ClientError instead."""
         source, counts = pair.source, self._counts
-        omits_claim = self._prefix and not self._moves and is_claim(source.key, source.lease)
+        omits_claim = self._prefix and not self._moves and is_claim(source.key, source.lease, source.value)
         if omits_claim or (self._existing == "skip" and pair.existing and not pair.is_copied):
             counts.skipped.add(source.key)
         elif pair.is_copied and not self._moves:
@@ -364,7 +364,7 @@ class _Copy:
     def _conflict(self, pair: Pair) -> ClientError | None:
         key, existing = pair.destination, pair.existing
         for item in (pair.source, existing):
-            if item is not None and is_claim(item.key, item.lease):
+            if item is not None and is_claim(item.key, item.lease, item.value):
                 detail = f"{item.key!r} holds a lock or a queue's job; try again when it has been released"
                 return _error("lock_held", detail)
         if len(key_bytes(key)) > (maximum := self._limits["key_bytes_max"]):

@@ -1,7 +1,7 @@
 """The claims on locks, in the order in which they get their lock. PURE.
 
 A client that wants the lock `jobs` creates a *claim*: the key `jobs/<ID>`, attached to the lease with that
-ID in hexadecimal. etcd's clients use the same form, so theirs and ours exclude each other.
+ID (`is_lock_key`). etcd's clients use the same form, so theirs and ours exclude each other.
 
     jobs/6d2f10000        created at revision 57     holds the lock, and 57 is its *fencing token*
     jobs/6d3010000        created at revision 61     is next

@@ -102,6 +102,36 @@ def test_jobs_and_locks_that_were_claimed_at_the_export_are_free_after_an_import
         assert job.value == b"letter"
 
 
+def test_a_delayed_job_stays_delayed_unless_expiries_are_dropped(kv, client, tmp_path):
+    client.queue("from/mail").put("letter", delay_s=3600)
+    for name, options in {"ndjson": (), "dir": ("--format=dir",), "dropped": ("--no-ttl",)}.items():
+        assert (
+            kv("export", "--prefix=from/", "--strip-prefix", "--file", tmp_path / name, *options).exit_code
+            == 0
+        )
+        assert kv("import", tmp_path / name, f"--prefix={name}/").exit_code == 0
+    assert kv("import", tmp_path / "ndjson", "--prefix=permanent/", "--no-ttl").exit_code == 0
+    assert kv("cp", "--prefix", "from/", "copy/").exit_code == 0
+    assert kv("export", "--prefix=from/", "--format=yaml").exit_code == 2
+    assert kv("mv", "--prefix", "from/", "moved/").exit_code == 0
+
+    def state(name):
+        (job,) = client.queue(f"{name}/mail").jobs()
+        return job.state
+
+    assert set(map(state, ("ndjson", "dir", "copy", "moved"))) == {"delayed"}
+    assert set(map(state, ("dropped", "permanent"))) == {"ready"}
+
+
+@pytest.mark.parametrize(("name", "holds"), [("{:x}", True), ("{:d}", True), ("{:o}", False)])
+def test_a_claim_has_its_lease_in_hexadecimal_or_decimal(kv, client, name, holds):
+    lease = client.grant_lease(3600)
+    client.put("election/" + name.format(int(lease, 16)), "candidate", lease=lease)
+    assert (client.leader_of("election") is not None) == holds
+    assert kv("cp", "--prefix", "election/", "copy/").exit_code == 0
+    assert bool(stored(client, "copy/")) != holds
+
+
 @pytest.mark.team("app/", proxy=True)
 def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
     before = {"app/same": b"1", "app/port": b"80", "app/long": b"x" * 100 + b"old"}

@@ -163,7 +163,8 @@ class ExportFile:
         with ProgressCounter("export", "keys") as progress:
             for fields in map(msgspec.json.decode, ndjson.unsealed(lines)):
                 item, copy_to = item_of(fields), None
-                if is_claim(item.key, item.lease):
+                left_ms = fields.get("expires_in_ms")
+                if is_claim(item.key, item.lease, None if left_ms is None else item.value):
                     claims += 1
                     continue
                 if item.lease and not self.records_expiries:
@@ -176,7 +177,6 @@ class ExportFile:
                         raise _too_large(item)
                     copy_to = partial(copy_large, item)
                 key = key_text(key_bytes(item.key)[stripped_bytes:])
-                left_ms = fields.get("expires_in_ms")
                 entries.append(Entry(key, item.value or b"", item.content_type, copy_to, left_ms))
                 progress.show(len(entries))
         if claims:

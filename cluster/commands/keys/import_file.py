@@ -400,7 +400,7 @@ class FileImport:
         async for record in self._records(source):
             if not selects(record.key):
                 continue
-            if is_claim(record.key, record.lease):
+            if _is_claim(record):
                 self._counts.claims += 1
             elif record.expires_in_ms == 0:
                 self._counts.expired += 1
@@ -436,8 +436,15 @@ class FileImport:
         return record.with_type_that_fits(self._content_type_bytes_max)
 
 
+def _is_claim(record: Record) -> bool:
+    value = record.operation.get("value") if record.expires_in_ms else None
+    return is_claim(
+        record.key, record.lease, value.encode(errors="replace") if isinstance(value, str) else None
+    )
+
+
 def _is_skipped(record: Record) -> bool:
-    return is_claim(record.key, record.lease) or record.expires_in_ms == 0
+    return _is_claim(record) or record.expires_in_ms == 0
 
 
 def _without_effect(record: Record) -> _BatchLine:

@@ -182,5 +182,7 @@ const exists = (key, value) => ({ ...encoded({ key }), target: 'exists', op: '==
 const notWrittenAfter = (keys, at) => ({ ...encoded(keys), target: 'mod_revision', op: '<', value: at + 1 });
 
 /** Whether the key holds a lock or a queue's job, as in raftkv/client/claims.py. */
-export const isClaim = ({ key, lease }) =>
-  Boolean(lease) && (key.endsWith(`/${lease}`) || /\/taken\/\d{12,}$/.test(key));
+export const isClaim = ({ key, lease, value }) =>
+  Boolean(lease) &&
+  ([lease, BigInt(`0x${lease}`)].some((id) => key.endsWith(`/${id}`)) ||
+    (/\/taken\/\d{12,}$/.test(key) && value !== 'backoff'));
