@@ -64,6 +64,8 @@ class LocalDirectory(click.Path):
     def convert(
         self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
     ) -> str | bytes | os.PathLike[str]:
+        if not value:  # It would mean the working directory.
+            self.fail("must not be empty", param, ctx)
         if (path := local_path(os.fspath(value))) is None:
             self.fail(
                 "must be a path on this machine, or file:///ABSOLUTE/PATH. To keep backups in S3 or Ceph, "

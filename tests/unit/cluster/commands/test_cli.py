@@ -403,6 +403,13 @@ def test_a_write_under_a_job_has_the_token_of_the_lock_that_it_names(monkeypatch
     assert f"lock={lock}&token={token}" in fake.requests[0].target
 
 
+@pytest.mark.parametrize("words", [("backup", "create", ""), ("kv", "del", "k", "--context", "")])
+def test_an_unset_variable_selects_neither_the_working_directory_nor_the_current_context(words) -> None:
+    with node() as fake:
+        result = run_against(fake, *words)
+    assert (result.exit_code, "must not be empty" in result.stderr, fake.requests) == (2, True, [])
+
+
 def test_a_ttl_is_removed_only_by_name_even_on_a_node_of_the_previous_release() -> None:
     unknown = {"status": 400, "code": "bad_request", "detail": "query parameter 'no_ttl': unknown parameter"}
     with node(Reply(400, json.dumps(unknown | {"outcome": "not_applied"}).encode()), written()) as fake:
