@@ -34,8 +34,15 @@ class RelatedClusters:
     thread may read. `copy_of` is the original's ID if `own` was restored as a copy."""
 
     def __init__(
-        self, store: BackupStore, own: Membership, keep: Callable[[], Retention], copy_of: str = ""
+        self,
+        store: BackupStore,
+        own: Membership,
+        keep: Callable[[], Retention],
+        copy_of: str = "",
+        *,
+        auto_restore: bool = False,
     ) -> None:
+        self._auto_restore = auto_restore
         self._store, self._cluster, self._keep, self._copy_of = store, own.cluster, keep, copy_of
         self._predecessors = {each.cluster for each in own.predecessors}
         self._source: Fork | None = None
@@ -79,6 +86,9 @@ class RelatedClusters:
         survey = read_survey(self._store, {self._cluster: self._source} if self._source else {})
         branches = survey.branches(self._cluster, self._predecessors, NO_END)
         found = {each.cluster for each in branches if each.is_automatic and each.relation != Relation.SIBLING}
+        if self._auto_restore and any(each.snapshots for each in survey.facts[self._cluster].histories):
+            # A manual restore can make the next automatic one wait too, which must be known beforehand.
+            found |= {each for each in self._predecessors if survey.may_be_current(each, self._cluster)}
         # A failed read neither raises the alarm nor clears it.
         before = {each.cluster for each in self.competitors}
         competitors = [
@@ -86,8 +96,8 @@ class RelatedClusters:
         ]
         for cluster in sorted(set(competitors) - before):
             log.error(
-                "competing_cluster cluster=%s store=%s: it has diverged from this cluster through an "
-                "automatic restore, and its writes are missing here",
+                "competing_cluster cluster=%s store=%s: it has diverged from this cluster through a "
+                "restore, and its writes are missing here",
                 cluster,
                 self._store.url,
             )

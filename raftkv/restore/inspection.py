@@ -48,7 +48,7 @@ def inspect_store(url: str, open_store: OpenStore, *, mirror_url: str = "", inst
         current = [cluster for cluster, others in branches.items() if not others]
         if len(current) != 1:
             return Inspection(store.options, Competing(set(branches).union(*branches.values()) or clusters))
-        if others := [each for each in clusters if _may_be_current(survey, each, current[0])]:
+        if others := [each for each in clusters if survey.may_be_current(each, current[0])]:
             return Inspection(store.options, Competing({*current, *others}))
         found = _examine(store, current[0], url, open_store, mirror_url, is_mirror_empty=mirror_id is None)
         return Inspection(store.options, found)
@@ -60,15 +60,6 @@ def _branches_of(survey: Survey, cluster: str) -> list[str]:
         if error := survey.facts[fork.cluster].plan_error:
             raise error
     return [each.cluster for each in survey.branches_of(cluster, lambda _: None)]
-
-
-def _may_be_current(survey: Survey, other: str, latest: str) -> bool:
-    """Nothing records whether an operator's restore gave up `other` for good, or was itself abandoned. Times
-    would only be a guess, and so would revisions, which a restore derives from its clock. Backups from before
-    protocol level 13 have nothing better."""
-    has_epochs = any(each.epoch for each in survey.facts[other].histories)
-    is_unordered = other != latest and has_epochs and not survey.precedes(other, latest)
-    return is_unordered and survey.backup(other).has_writes
 
 
 def _check_store(store: BackupStore, survey: Survey, *, has_backups: bool) -> Iterator[str]:

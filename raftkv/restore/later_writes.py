@@ -24,7 +24,7 @@ from raftkv.backup.reading.histories import History, precedes
 from raftkv.backup.reading.survey import Relation, read_survey
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import RaftkvError, without_credentials
-from raftkv.model import StoreIdentity, StoreList
+from raftkv.model import DiscardedBackup, StoreIdentity, StoreList
 from raftkv.node.salvage import LogEnd, Salvaged
 from raftkv.restore.branches import advice as branch_advice
 from raftkv.restore.locations import new_store_url
@@ -77,10 +77,10 @@ def in_backups(
     open_store: OpenStore,
     warn: Callable[[str], None],
     on_unchecked: Callable[[str, str], None],
-    on_replaced: Callable[[str], None] = lambda _: None,
+    on_replaced: Callable[[set[DiscardedBackup]], None] = lambda _: None,
 ) -> list[LaterWrites]:
     """`on_unchecked` gets the location of each store that could not be compared, and the reason.
-    `on_replaced` gets the fingerprint of each backup that a recovery from the disk would replace."""
+    `on_replaced` gets the backups that a recovery from the disk would replace."""
     found: list[LaterWrites] = []
 
     def compare(store: BackupStore, url: str) -> None:
@@ -183,7 +183,7 @@ def _in_store(
     url: str,
     warn: Callable[[str], None],
     on_unreadable: Callable[[str], None],
-    on_replaced: Callable[[str], None],
+    on_replaced: Callable[[set[DiscardedBackup]], None],
 ) -> Iterator[LaterWrites]:
     cluster, ancestors = disk.recovered.cluster, {each.cluster for each in disk.predecessors}
     survey = read_survey(store)
@@ -192,17 +192,17 @@ def _in_store(
     ):
         if relation is not Relation.PREDECESSOR:  # The disk was missing its writes before the loss too.
             branch = survey.backup(other)
-            on_replaced(branch.fingerprint)
+            on_replaced(branch.as_discarded())
             advice = branch_advice(relation, branch, url)
             yield LaterWrites(f"cluster {other}", branch.last_revision, advice, is_other_cluster=True)
     if cluster not in store.clusters():
         warn(f"{store.url} has no backup of this cluster to compare the disk with")
         return
     backup = Timeline(store, cluster)
-    on_replaced(backup.fingerprint)
     yield from in_backup(
         OwnLog(disk.last, disk.committed, disk.recovered.machine.revision), backup, url, warn
     )
+    on_replaced(backup.as_discarded())
 
 
 def in_backup(own: OwnLog, backup: Timeline, url: str, warn: Callable[[str], None]) -> Iterator[LaterWrites]:

@@ -38,7 +38,7 @@ from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
-from raftkv.model import AutomaticRestore, Member, Membership, Protections
+from raftkv.model import AutomaticRestore, DiscardedBackup, Member, Membership, Protections
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.peers.identity import generate_id, unfinished_claimant
 from raftkv.node.restore import (
@@ -89,7 +89,8 @@ class NewCluster:
     automatic: Membership | None = None  # With `--auto-restore`, this names the members' existing disks.
     keys: DiskKeys = NOT_ENCRYPTED  # These apply to both backup stores, and to the data directories.
     may_decrypt: bool = False  # The directories are in plaintext, even if the old cluster's were encrypted.
-    has_backups: bool = False  # The operator has named its backup store, so its nodes must not omit one.
+    # Whether its nodes must not omit a backup store. With None, it is as for the old cluster.
+    has_backups: bool | None = False
     revisions: Revisions = "auto"
     # A drill records any damage in the source store, which a real restore only reads.
     is_drill: bool = False
@@ -206,9 +207,9 @@ class _Restore:
         restore_plan.check_matches_plan(plan, recovered)
         return recovered, plan
 
-    def _check_source(self, source: BackupStore) -> tuple[str, ...]:
-        """Returns the fingerprints of the backups that the new cluster replaces. Other machines follow the
-        plan of the first without this check, because by then that cluster may be a successor in the store."""
+    def _check_source(self, source: BackupStore) -> tuple[DiscardedBackup, ...]:
+        """Returns the backups that the new cluster replaces. Other machines follow the plan of the first
+        without this check, because by then that cluster may itself be a successor in the store."""
         new = self.new
         if new.is_copy or new.loss is None:
             return ()
@@ -248,7 +249,7 @@ class _Restore:
         self,
         recovered: Recovered,
         cluster: str,
-        discarded: tuple[str, ...] = (),
+        discarded: tuple[DiscardedBackup, ...] = (),
         claim: Callable[[str, str], None] = lambda *_: None,
         record: AutomaticRestore | None = None,
     ) -> Restored:
@@ -259,7 +260,8 @@ class _Restore:
         keys = keys_for(recovered, new.keys, may_decrypt=new.may_decrypt or new.automatic is not None)
         if keys != new.keys:
             self.report(KEEPS_ENCRYPTION)
-        has_backups = new.has_backups and not new.is_copy
+        had_backups = recovered.source_protections.has_backups
+        has_backups = (had_backups if new.has_backups is None else new.has_backups) and not new.is_copy
         is_source_encrypted = bool(keys.keys) and snapshot_path(self.url) is None
         restored = restore(
             recovered,

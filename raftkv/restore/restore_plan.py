@@ -28,7 +28,7 @@ from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout.lineage import Fork
 from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.errors import BadRequest, MemberExists, SnapshotDamaged, SnapshotMissing, StoreUnavailable
-from raftkv.model import AutomaticRestore, Membership
+from raftkv.model import AutomaticRestore, DiscardedBackup, Membership
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ class RestorePlan(msgspec.Struct, frozen=True, omit_defaults=True):
     is_automatic: bool = False
     source_as_of_ms: int = 0
     restored: AutomaticRestore | None = None
-    discarded: tuple[str, ...] = ()
+    discarded: tuple[DiscardedBackup, ...] = ()
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -182,7 +182,7 @@ def make_plan(
     is_copy: bool = False,
     is_automatic: bool = False,
     source_as_of_ms: int = 0,
-    discarded: tuple[str, ...] = (),
+    discarded: tuple[DiscardedBackup, ...] = (),
 ) -> RestorePlan:
     """Stores and returns a plan for `recovered`, or returns the plan that another machine stored first."""
     restored = None

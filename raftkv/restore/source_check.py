@@ -50,7 +50,7 @@ class SourceCheck:
         if self._wants_newest and self._own.ambiguity:
             raise BadRequest(self._own.ambiguity)
         self.losses: dict[str, int] = {}  # the revision that accepts each
-        self.discarded = {self._own.fingerprint}  # the backups that the new cluster would replace
+        self.discarded = self._own.as_discarded()  # the backups that the new cluster would replace
 
     def find_possible_losses(self, new_url: str, policy: LossPolicy, open_store: OpenStore) -> None:
         """Counts every branch and every later backup, in all stores that can be found.
@@ -118,7 +118,7 @@ class SourceCheck:
                 warn(f"a restore of this backup needs --accept-loss, because {text}")
             else:
                 self.losses[text] = branch.last_revision
-                self.discarded.add(branch.fingerprint)
+                self.discarded |= branch.as_discarded()
         cluster = self._own.cluster
         if store is self._source or cluster not in store.clusters():
             return
@@ -126,16 +126,15 @@ class SourceCheck:
             # The source is read last. While the cluster runs, its mirror or the same store under another name
             # would otherwise seem to be ahead of it.
             other, source = Timeline(store, cluster), Timeline(self._source, cluster)
-            self.discarded.add(other.fingerprint)
-            if not self._wants_newest:  # A restore point discards this cluster's writes after it.
-                return
             own = OwnLog(log_end_of(source), source.last_index, source.last_revision, source.histories)
-            for later in in_backup(own, other, url, warn):
+            # Whoever names a restore point has chosen to discard this cluster's writes after it.
+            for later in in_backup(own, other, url, warn) if self._wants_newest else ():
                 text = f"it ends at revision {own.revision}, but {store.url} {later.advice}"
                 if self._is_drill:  # Every download and mirror of a cluster that accepts writes is behind.
                     warn(f"a restore of this backup needs --accept-loss, because {text}")
                 else:
                     self.losses[text] = later.revision
+            self.discarded |= other.as_discarded()
         except RaftkvError as error:  # That damage may be why another source was chosen.
             if self._wants_newest:
                 warn(

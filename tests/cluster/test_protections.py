@@ -8,6 +8,7 @@ import sys
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.support.waiting import HANG_S, wait_until
+from tests.unit.cluster.commands.running import run as invoke
 
 
 def start_with(cluster, name, *flags):
@@ -72,6 +73,29 @@ def test_a_new_member_gets_no_data_until_it_has_the_protections(tmp_path):
         start_with(cluster, "n3", *flags[:2], "--no-encrypt-data-dir")
         cluster.wait_ready()
         assert cluster.status("n3")["disk_key"] is None
+
+
+def test_a_cluster_that_was_restored_without_its_key_makes_no_plaintext_copy(tmp_path):
+    (tmp_path / "key").write_text(secrets.token_hex(32))
+    store, key = f"{tmp_path.as_uri()}/store", f"--backup-key-file={tmp_path}/key"
+    port = find_base_port(1)
+    endpoint = f"--endpoints=http://127.0.0.1:{port}"
+    with LocalCluster(
+        tmp_path / "old", nodes=1, base_port=port, extra_args=[f"--snapshots={store}", key]
+    ) as old:
+        old.start_all()
+        old.wait_ready()
+        wait_until(lambda: old.status("n1")["log_archive"]["index"])
+        unverified = invoke("backup", "verify", endpoint)
+        assert (unverified.exit_code, "--backup-key-file" in unverified.stderr) == (1, True)
+    target = (f"--data-dir={tmp_path}/new", "--nodes=1", f"--base-port={port}")
+    assert invoke("backup", "restore", f"--from={store}", key, *target).exit_code == 0
+    with LocalCluster(tmp_path / "new", nodes=1, base_port=port) as new:
+        new.start_all()
+        new.wait_ready()
+        create = ("backup", "create", str(tmp_path / "copy"), endpoint)
+        assert "this copy would not be" in invoke(*create).stderr
+        assert invoke(*create, key).exit_code == 0
 
 
 def test_up_says_how_to_keep_or_end_a_protection(tmp_path):

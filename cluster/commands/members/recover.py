@@ -48,7 +48,7 @@ from raftkv.backup.reading.moments import text_of
 from raftkv.backup.tiered.objects import Objects
 from raftkv.config import NONE, unless_none
 from raftkv.errors import BadRequest, ClusterReplaced, Fatal
-from raftkv.model import Member, Protections
+from raftkv.model import DiscardedBackup, Member, Protections
 from raftkv.node.copies import Original
 from raftkv.node.in_place import locked, old_data_in, set_aside
 from raftkv.node.peers.identity import name_in
@@ -252,7 +252,7 @@ def recover(members: tuple[Member, ...], **others: Any) -> None:
                 require_empty(directory)
         keys = disk_keys()
         disk = _choose_disk([read_salvaged(old_data_in(source), keys) for source in options.sources])
-        discarded = set[str]()
+        discarded = set[DiscardedBackup]()
         is_copy = options.copy or not _may_replace(options, disk, keys, discarded)
         cluster = _create_cluster(options, disk, keys, discarded, is_copy=is_copy)
     _report_recovery(options, disk, cluster, is_copy=is_copy)
@@ -304,9 +304,9 @@ def _old_cluster(disk: Salvaged) -> Original:
     return Original(disk.recovered.cluster, disk.recovered.source_members)
 
 
-def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[str]) -> bool:
+def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[DiscardedBackup]) -> bool:
     """Returns False if the new cluster can be only a copy. Raises BadRequest if it must not be created. Adds
-    the fingerprints of the backups that it replaces to `discarded`."""
+    the backups that it replaces to `discarded`."""
     stopped = {name_in(old_data_in(source)) for source in options.sources}
     answers = _wait_for_answers(_old_cluster(disk), stopped, options.wait_s)
     state = _judge(answers, disk.voters, assume_lost=options.assume_lost)
@@ -321,7 +321,7 @@ def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys, discarded: s
 
 
 def _possible_losses(
-    options: _Options, disk: Salvaged, answers: Answers, keys: DiskKeys, discarded: set[str]
+    options: _Options, disk: Salvaged, answers: Answers, keys: DiskKeys, discarded: set[DiscardedBackup]
 ) -> list[str]:
     """Describes the later writes and the unreadable stores that the options don't give up."""
     stores = (options.values.url, options.values_from, options.mirror)
@@ -335,7 +335,7 @@ def _possible_losses(
             partial(open_store, keys=keys.keys),
             warn,
             lambda *each: problems.append(each),
-            discarded.add,
+            discarded.update,
         ),
     ]
     # If two unreadable stores have one name, the mirror's whole URL gives up only the mirror.
@@ -355,7 +355,7 @@ def _possible_losses(
 
 
 def _create_cluster(
-    options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[str], *, is_copy: bool
+    options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[DiscardedBackup], *, is_copy: bool
 ) -> str:
     """Writes the new cluster's values and data directories, and returns its ID."""
     cluster, data_dir = generate_recovered_id(), options.data_dir

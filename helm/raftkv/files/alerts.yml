@@ -158,7 +158,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} is missing the writes of a cluster that has diverged from it"
-          description: The old disks have returned after an automatic restore, or two deployments share a backup store.
+          description: The old cluster has run again after a restore, or two deployments share a backup store.
           runbook: docs/operations.md#alert-raftkvcompetingcluster
 
       - alert: RaftkvFollowerLagging

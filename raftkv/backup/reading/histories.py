@@ -15,9 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftkv.backup.layout.uploads import Upload
+
+RECENT_EPOCHS: Final = 4  # A membership holds them, and its size is limited.
 
 
 class Point(Protocol):
@@ -67,6 +69,11 @@ class History:
         reaching = [each for each in self.backups if each.index >= min(index, self.index)]
         answers = (each.epoch_at(index) for each in sorted(reaching, key=lambda each: each.snapshot is None))
         return next((each for each in answers if each is not None), None)
+
+    @property
+    def recent_epochs(self) -> tuple[str, ...]:
+        """Those in which the latest backups end."""
+        return tuple(dict.fromkeys(each.epoch or "" for each in self.backups))[:RECENT_EPOCHS]
 
     @property
     def snapshots(self) -> tuple[Upload, ...]:

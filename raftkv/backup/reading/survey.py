@@ -26,6 +26,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.histories import History, precedes
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import RaftkvError
+from raftkv.model import DiscardedBackup
 from raftkv.storage.snapshot.codec import time_of
 
 # A copy whose backup is this much newer than its original's may have taken over, which nothing records.
@@ -39,8 +40,7 @@ class ClusterFacts:
     original: str | None = None  # It is marked as a copy of this cluster.
     fork: Fork | None = None  # `--auto-restore` has created it from this state.
     predecessors: tuple[str, ...] = ()  # the last few, the latest first
-    discarded: tuple[str, ...] = ()  # the fingerprints of the backups that were given up for it
-    fingerprint: str = ""
+    discarded: tuple[DiscardedBackup, ...] = ()  # the backups that were given up for it
     has_backups: bool = False
     histories: Sequence[History] = ()
     as_of_ms: int = 0  # its last heartbeat, or 0
@@ -142,7 +142,7 @@ class Survey:
         show that it has run since.
         """
         facts, later = self.facts[cluster], histories or self.facts[successor].histories
-        if facts.fingerprint in self.facts[successor].discarded:
+        if self._is_discarded(cluster, self.facts[successor].discarded):
             return True
         if facts.error or len(facts.histories) > 1:
             return False
@@ -155,6 +155,22 @@ class Survey:
             return facts.as_of_ms <= fork.as_of_ms and all(own.index <= fork.index for own in facts.histories)
         is_successor = bool(histories) or cluster in self._ancestors.get(successor, ())
         return is_successor and any(own.epoch for own, _ in known)
+
+    def _is_discarded(self, cluster: str, discarded: Sequence[DiscardedBackup]) -> bool:
+        facts = self.facts[cluster]
+        ends = [end for end in discarded if end.cluster == cluster and facts.as_of_ms <= end.as_of_ms]
+        return bool(facts.histories) and all(
+            any(each.index <= end.index and (each.epoch or "") in end.epochs for end in ends)
+            for each in facts.histories
+        )
+
+    def may_be_current(self, other: str, latest: str) -> bool:
+        """Whether `other` keeps an automatic restore from choosing `latest`. Times would only be a guess, and
+        so would revisions, which a restore derives from its clock. Backups from before protocol level 13 have
+        nothing better."""
+        has_epochs = any(each.epoch for each in self.facts[other].histories)
+        is_unordered = other != latest and has_epochs and not self.precedes(other, latest)
+        return is_unordered and self.backup(other).has_writes
 
     def _fork_from(self, source: str, cluster: str) -> Fork | None:
         return next((fork for fork in self.forks(cluster) if fork.cluster == source), None)
@@ -204,11 +220,11 @@ class Survey:
         if other in ancestors and own is None and not self._fork_from(other, cluster):
             return None
         facts, lineage = self.facts[other], self.lineage(other)
-        if facts.fingerprint in (self.facts[cluster] if own is None else own.origin).discarded:
+        if self._is_discarded(other, (self.facts[cluster] if own is None else own.origin).discarded):
             return None
         if cluster in lineage or (facts.has_backups and self._fork_from(cluster, other)):
             return Branch(other, Relation.SUCCESSOR, bool(facts.fork or facts.plan_error))
-        if self.facts[cluster].fingerprint in facts.discarded:
+        if self._is_discarded(cluster, facts.discarded):
             return Branch(other, Relation.SUCCESSOR)
         sources = {fork.cluster for fork in self.forks(cluster)}
         if other in ancestors or other in sources:
@@ -261,7 +277,6 @@ def _read_facts(store: BackupStore, cluster: str, read: Callable[[str], Timeline
             facts,
             predecessors=tuple(backup.predecessors()),
             discarded=backup.origin.discarded,
-            fingerprint=backup.fingerprint,
             has_backups=bool(snapshots or backup.catalogue.log),
             histories=backup.histories,
             as_of_ms=backup.as_of_ms,

@@ -10,7 +10,6 @@ state that `raftkv backup status` lists as restorable.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
@@ -44,7 +43,7 @@ from raftkv.backup.reading.moments import (
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.operations import Command, CreateToken
-from raftkv.model import BOOTSTRAP_INDEX, Membership
+from raftkv.model import BOOTSTRAP_INDEX, DiscardedBackup, Membership
 from raftkv.storage.snapshot.codec import Manifest, time_of
 
 
@@ -198,12 +197,16 @@ class Timeline:
         # The first snapshot may be damaged, or not uploaded yet.
         return self.last_membership() or Membership(self.cluster, (), ())
 
-    @property
-    def fingerprint(self) -> str:
-        """Identifies where the backup ends. It changes as soon as the cluster runs again, even while that is
-        idle. Restores store it, so its definition must not change."""
-        ends = sorted(f"{each.index}:{each.epoch or ''}" for each in self.histories)
-        return hashlib.sha256(" ".join([self.cluster, str(self.as_of_ms), *ends]).encode()).hexdigest()[:16]
+    def as_discarded(self) -> set[DiscardedBackup]:
+        """Returns what a restore records of the backups that it replaces. That is nothing if the cluster
+        writes here without a log, because it could then run again without changing the store."""
+        own_ids = {each.id for each in (self.origin.store, *self.origin.copies) if each is not None}
+        if self.newest is None and self.store.id() in own_ids:
+            return set()
+        return {
+            DiscardedBackup(self.cluster, each.index, self.as_of_ms, each.recent_epochs)
+            for each in self.histories
+        }
 
     def is_current(self) -> bool:
         """Whether the store still lists everything that it had when this object was created."""

@@ -8,22 +8,26 @@ import os
 import re
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.backups.latest import ScratchSnapshot
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout.lineage import Fork
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading import tokens
 from raftkv.backup.reading.recovery import Target, recover
 from raftkv.backup.reading.replay import apply_entry
+from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Put, RevokeToken
 from raftkv.model import Predecessor
+from raftkv.node.related_clusters import RelatedClusters
 from raftkv.node.restore import membership_of
 from raftkv.node.salvage import read_salvaged
 from raftkv.restore.automatic import Current
@@ -246,6 +250,68 @@ def test_a_restore_records_what_it_gave_up_until_that_cluster_runs_again(options
 
     Disk(old.machine).save("store", day=0)
     assert latest_value() is None
+
+
+def test_nightly_copies_continue_after_a_restore_to_a_point_before_the_last_one() -> None:
+    old = Disk()
+    old.apply(*[Put(b"app", b"good")] * 3)
+    point = old.save("store")
+    old.copy("mistake", day=900)
+    old.apply(Put(b"app", b"later"))
+    old.save("store")
+
+    restored(f"--id={point}").copy("restored")
+    assert exported() == "restored"
+
+
+def test_a_store_without_a_log_cannot_show_that_its_cluster_has_stopped() -> None:
+    identity = store_at("store").identify(A, None)
+    old = Disk(membership=replace(membership_of(A, MEMBERS), store=identity))
+    old.apply(*[Put(b"app", b"good")] * 3)
+    point = old.save("store")
+    old.apply(Put(b"app", b"in use"))
+    old.save("store")
+
+    restored(f"--id={point}").save("store")
+    assert latest_value() is None
+
+
+def test_a_store_that_could_not_be_compared_is_not_given_up(monkeypatch) -> None:
+    old = Disk()
+    old.copy("old", 3)
+    old.apply(Put(b"app", b"later"))
+    old.save("store")
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.restore.source_check.in_backup", Mock(side_effect=SnapshotDamaged("damaged")))
+        new = restored("--from=nightly", "--snapshots=store")
+    new.save("store")
+    assert latest_value() is None
+
+
+@pytest.mark.parametrize("runs_on", [False, True])
+@pytest.mark.parametrize("auto_restore", [False, True])
+def test_the_nodes_report_a_predecessor_that_would_block_an_automatic_restore(runs_on, auto_restore) -> None:
+    old = Disk()
+    old.apply(*[Put(b"app", b"good")] * 3)
+    old.save("store")
+    new = restored()
+    new.save("store")
+    if runs_on:
+        Disk(old.machine).save("store")
+
+    related = RelatedClusters(store_at("store"), new.membership, lambda: Newest(1), auto_restore=auto_restore)
+    related.refresh(0)
+    assert [each.cluster for each in related.competitors] == [A] * (runs_on and auto_restore)
+
+
+@pytest.mark.parametrize(
+    ("had_store", "options", "needs_store"),
+    [(True, (), True), (True, ("--snapshots=none",), False), (True, ("--copy",), False), (False, (), False)],
+)
+def test_a_restored_cluster_needs_a_store_like_its_original(had_store, options, needs_store) -> None:
+    identity = store_at("store").identify(A, None) if had_store else None
+    Disk(membership=replace(membership_of(A, MEMBERS), store=identity)).save("store")
+    assert restored(*options).membership.has_backups == needs_store
 
 
 def test_a_second_restore_records_the_first_only_with_consent() -> None:
