@@ -15,8 +15,9 @@ attempt() {
 
 # Retries for a minute, also after a dropped connection, which `curl --retry` does not.
 ask() {
-  local reply deadline=$(($(date +%s) + 60))
-  until reply=$(attempt "$@"); do
+  local word reply input='' deadline=$(($(date +%s) + 60))
+  for word; do [ "$word" != @- ] || input=$(base64); done # Each attempt needs the piped body.
+  until reply=$(printf %s "$input" | base64 -d | attempt "$@"); do
     case $(printf %s "$reply" | jq -r 'select(.retryable == false or .code == "lock_held").code' 2>/dev/null) in
       precondition_failed | lock_held | lock_lost | lease_not_found) return 1 ;;
       '') [ "$(date +%s)" -lt "$deadline" ] && sleep 1 && continue ;;

@@ -158,6 +158,13 @@ async def test_a_proxys_page_starts_no_job(page: bytes) -> None:
     assert done.stdout == "skipped\n"
 
 
+async def test_a_retry_sends_the_piped_body_again() -> None:
+    script = 'printf "one\\n\\n" | send -X PUT --data-binary @- "$api/kv/config"'
+    async with FakeNode(Reply(502, b"Bad Gateway", is_from_node=False), Reply(200, b"{}")) as proxy:
+        await asyncio.to_thread(run_functions, script, {"api": f"{proxy.url}/v1"})
+    assert [each.body for each in proxy.requests] == [b"one\n\n"] * 2
+
+
 def run_functions(script: str, variables: dict[str, str], *arguments: str) -> subprocess.CompletedProcess:
     """Runs a script that may use the one-line functions of the recipes."""
     lines = [*(each.text for each in SETUP), *re.findall(r"(?m)^\w+\(\) \{ .* \}$", PAGE), script]
