@@ -37,8 +37,10 @@ POLL_INTERVAL_S = 0.1
 # Each line replaces the one before it, and an empty one says that no command is running.
 _SCRIPT = """trap '' HUP INT TERM
 while read -r line; do last=$line; done
-[ -z "$last" ] || exec "$WATCHDOG_PYTHON" -Sc "$WATCHDOG_CODE" $last"""
-_CODE = f"from {__name__} import main; main()"
+[ -z "$last" ] || exec "$WATCHDOG_PYTHON" -SPc "$WATCHDOG_CODE" $last"""
+# The installation comes last on the path, because an old package there may shadow a standard module.
+_ROOT = str(Path(__file__).parents[3])
+_CODE = f"import sys; sys.path.append({_ROOT!a}); from {__name__} import main; main()"
 
 
 class Watchdog:
@@ -62,7 +64,7 @@ class Watchdog:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
-                env={**os.environ, **python, "PYTHONPATH": str(Path(__file__).parents[3])},
+                env={**os.environ, **python, "PYTHONPATH": ""},
                 start_new_session=True,  # It must survive a signal to our process group.
             )
             self.pid = self._process.pid
