@@ -89,8 +89,7 @@ class NewCluster:
     automatic: Membership | None = None  # With `--auto-restore`, this names the members' existing disks.
     keys: DiskKeys = NOT_ENCRYPTED  # These apply to both backup stores, and to the data directories.
     may_decrypt: bool = False  # The directories are in plaintext, even if the old cluster's were encrypted.
-    # Whether its nodes must not omit a backup store. With None, it is as for the old cluster.
-    has_backups: bool | None = False
+    has_backups: bool = False  # The operator has named its backup store, so its nodes must not omit one.
     revisions: Revisions = "auto"
     # A drill records any damage in the source store, which a real restore only reads.
     is_drill: bool = False
@@ -260,8 +259,7 @@ class _Restore:
         keys = keys_for(recovered, new.keys, may_decrypt=new.may_decrypt or new.automatic is not None)
         if keys != new.keys:
             self.report(KEEPS_ENCRYPTION)
-        had_backups = recovered.source_protections.has_backups
-        has_backups = (had_backups if new.has_backups is None else new.has_backups) and not new.is_copy
+        has_backups = new.has_backups and not new.is_copy
         is_source_encrypted = bool(keys.keys) and snapshot_path(self.url) is None
         restored = restore(
             recovered,

@@ -43,11 +43,11 @@ from cluster.local.data_directory import (
     own_store,
     resolve_settings,
 )
-from raftkv.backup.reading.recovery import Recovered, Target
+from raftkv.backup.reading.recovery import Target
 from raftkv.config import NONE, unless_none
 from raftkv.config.load import Config, load
 from raftkv.kv.machine import Machine
-from raftkv.model import Member, Membership
+from raftkv.model import Member
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.restore import Revisions, keys_for
 from raftkv.restore.restore import NewCluster, restore_from
@@ -268,13 +268,8 @@ def restore(members: tuple[Member, ...], only: str | None, **others: Any) -> Non
 
 def _restore_members(options: _Options) -> None:
     directories = _directories(options.data_dir, options.members, options.only)
-    recovered, membership = _restore_into(options, directories, options.members)
-    machine = recovered.machine
-    # The source may be a directory of copies, so it is not suggested as the new cluster's store.
-    store = options.values if options.has_backups or has_values(machine) else Destination("")
-    print_serve_commands(
-        directories, machine, store, has_backups=options.has_backups or membership.has_backups
-    )
+    machine, _ = _restore_into(options, directories, options.members)
+    print_serve_commands(directories, machine, options.values, has_backups=options.has_backups)
     instruct("Start the members with the same --member list and a secret file as before.")
 
 
@@ -282,13 +277,12 @@ def _restore_local_cluster(options: _Options) -> None:
     data_dir, values = options.data_dir, options.values
     with locked(data_dir):
         layout = resolve_settings(data_dir, nodes=options.nodes, base_port=options.base_port).layout(data_dir)
-        recovered, _ = _restore_into(options, layout.node_dirs(), layout.members())
-        machine = recovered.machine
+        machine, is_encrypted = _restore_into(options, layout.node_dirs(), layout.members())
         uses_store = options.has_backups or has_values(machine)
         save_backups(data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None)
     # `raftkv up` finds the store in its own directory without being told.
     arguments = _snapshots_argument(values) if options.has_backups and has_values(machine) else ""
-    if keys_for(recovered, disk_keys(), may_decrypt=may_decrypt()).encrypts:
+    if is_encrypted:
         if key_file := backup_key_file():
             arguments += f" --backup-key-file {shlex.quote(str(key_file))}"
         arguments += " -- --encrypt-data-dir"
@@ -297,8 +291,8 @@ def _restore_local_cluster(options: _Options) -> None:
 
 def _restore_into(
     options: _Options, directories: dict[str, Path], members: tuple[Member, ...]
-) -> tuple[Recovered, Membership]:
-    """Returns the restored state, and the new cluster's membership."""
+) -> tuple[Machine, bool]:
+    """Returns the restored state, and whether the directories are encrypted."""
     new = NewCluster(
         members=members,
         directories=directories,
@@ -306,17 +300,17 @@ def _restore_into(
         shared_id=options.new_cluster_id or None,
         keys=disk_keys(),
         may_decrypt=may_decrypt(),
-        has_backups=None if options.members and not options.snapshots else options.has_backups,
+        has_backups=options.has_backups,
         revisions=options.revisions,
         is_copy=options.copy,
         is_local=not options.members,
         loss=options.loss,
     )
     with ProgressBar(click.echo) as bar:
-        recovered, restored = restore_from(options.url, options.target, new, bar.report, bar.show)
+        recovered, _ = restore_from(options.url, options.target, new, bar.report, bar.show)
     if options.copy:
         explain_copy(Original(recovered.cluster, recovered.source_members), members)
-    return recovered, restored.membership
+    return recovered.machine, keys_for(recovered, new.keys, may_decrypt=new.may_decrypt).encrypts
 
 
 def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) -> dict[str, Path]:

@@ -253,9 +253,7 @@ class BackupHistory(Timeline):
             target=replace(recovered.target, tokens_index=tokens_index),
             source_level=FIRST_LEVEL if last is None else last.level,
             source_members=() if last is None else last.members,
-            source_protections=NO_PROTECTIONS
-            if last is None
-            else msgspec.structs.replace(last.protections, has_backups=last.has_backups),
+            source_protections=NO_PROTECTIONS if last is None else last.protections,
             source_revision=view.last_revision,
             damage=tuple(self.damage),
         )

@@ -304,16 +304,6 @@ def test_the_nodes_report_a_predecessor_that_would_block_an_automatic_restore(ru
     assert [each.cluster for each in related.competitors] == [A] * (runs_on and auto_restore)
 
 
-@pytest.mark.parametrize(
-    ("had_store", "options", "needs_store"),
-    [(True, (), True), (True, ("--snapshots=none",), False), (True, ("--copy",), False), (False, (), False)],
-)
-def test_a_restored_cluster_needs_a_store_like_its_original(had_store, options, needs_store) -> None:
-    identity = store_at("store").identify(A, None) if had_store else None
-    Disk(membership=replace(membership_of(A, MEMBERS), store=identity)).save("store")
-    assert restored(*options).membership.has_backups == needs_store
-
-
 def test_a_second_restore_records_the_first_only_with_consent() -> None:
     old = Disk()
     old.apply(*[Put(b"app", b"good")] * 3)
