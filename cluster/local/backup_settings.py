@@ -69,13 +69,12 @@ def choose_backups(
     key_file: Path | None,
     needs_store: bool,
     reuses_store: bool,
-    restores: bool = False,
 ) -> BackupSettings | None:
     """Completes the user's options with the saved settings. Returns None if the cluster has no store.
 
-    A new cluster inherits no settings from a deleted one, unless it `restores` that one automatically.
+    The settings outlive the members, so that those which have lost their data wait beside their backup.
     """
-    saved = _load(data_dir, ignores_damage=not reuses_store, outlives_members=restores)
+    saved = _load(data_dir, ignores_damage=not reuses_store)
     own_url = own_store(data_dir).as_uri()
     if url is None and saved.current and reuses_store:
         url = saved.current.url
@@ -127,7 +126,7 @@ def _variables_for(url: str) -> dict[str, str]:
     }
 
 
-def _load(data_dir: Path, *, ignores_damage: bool, outlives_members: bool = False) -> _Saved:
+def _load(data_dir: Path, *, ignores_damage: bool) -> _Saved:
     """Reads the saved settings. A copied data directory gets no current backup store, because it must not
     write to the store of the original."""
     record, nothing = data_dir / "backups.json", _Saved(None, {})
@@ -144,8 +143,7 @@ def _load(data_dir: Path, *, ignores_damage: bool, outlives_members: bool = Fals
         current = moved.get(known["url"], known["url"] if is_original else "")
         # After a rename, the nodes ask for their store. They would send a copy to its original's.
         is_copy = not is_original and has_members(Path(known["data_dir"]))
-        saved = _Saved(by_url.get(current), by_url, have_ended=known["url"] is None or is_copy)
-        return saved if outlives_members or has_members(data_dir) else nothing
+        return _Saved(by_url.get(current), by_url, have_ended=known["url"] is None or is_copy)
     except FileNotFoundError:
         return nothing
     except (ValueError, KeyError, TypeError) as error:
@@ -169,9 +167,9 @@ def local_store_variables(client_url: str, store_url: str) -> Mapping[str, str]:
     return saved.variables if saved and saved.url.partition("?")[0].rstrip("/") == store_url else {}
 
 
-def trial_ceph_dir(data_dir: Path, *, restores: bool = False) -> Path | None:
+def trial_ceph_dir(data_dir: Path) -> Path | None:
     """Returns the directory of the Ceph that `scripts/up --ceph` created for this cluster, if it exists."""
-    saved = _load(data_dir, ignores_damage=True, outlives_members=restores).current
+    saved = _load(data_dir, ignores_damage=True).current
     if saved is None or saved.url != _TRIAL_STORE:
         return None
     # A file that 0.7.0 saved has no variables.
@@ -181,4 +179,4 @@ def trial_ceph_dir(data_dir: Path, *, restores: bool = False) -> Path | None:
 
 
 if __name__ == "__main__":  # scripts/up runs this module.
-    print(trial_ceph_dir(Path(sys.argv[1]), restores="--auto-restore" in sys.argv[2:]) or "")
+    print(trial_ceph_dir(Path(sys.argv[1])) or "")

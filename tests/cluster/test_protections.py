@@ -140,3 +140,6 @@ def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
     shutil.rmtree(tmp_path / "raftkv-data")
     assert "has a backup of cluster" in up("--snapshots=plain", code=1)
     up("--snapshots=empty")
+    shutil.rmtree(tmp_path / "raftkv-data/n1")
+    assert "has a backup of cluster" in up(code=1)
+    up("--no-snapshots")

@@ -309,7 +309,6 @@ def _resolve_backups(options: _UpOptions) -> _BackupPlan:
         key_file=options.backup_key_file,
         needs_store=options.values_in_store,
         reuses_store=not (options.no_snapshots or options.overrides_store),
-        restores=options.auto_restore,
     )
     if chosen is None and options.auto_restore and not options.overrides_store:
         raise click.UsageError("--auto-restore needs a backup store: set --snapshots")
