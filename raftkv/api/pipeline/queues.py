@@ -11,7 +11,7 @@ run. So the claim is fenced by the lock of the previous job, and precedes the co
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -232,8 +232,7 @@ class JobRequest:
         """Proposes or forwards the command. Unlike `write`, this uses no idempotency key, and does not fetch
         the job's value if that is offloaded."""
         request = self._request
-        applied: Applied
-        (applied,) = await outcome_of(
+        results: Sequence[Applied] = await outcome_of(
             lambda done: request.service.writes.write_soon(
                 (prepare(request, command),),
                 partial(self._applied, done),
@@ -244,7 +243,7 @@ class JobRequest:
         )
         if self._is_released:
             raise ConnectionResetError("the client is gone")
-        return applied
+        return results[0]
 
     def _applied(self, done: Done, outcome: WriteOutcome) -> None:
         """Releases a job whose client has left. As a callback, it also runs if the request was canceled."""

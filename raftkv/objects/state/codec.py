@@ -135,7 +135,8 @@ def reduce_instance(instance: Any) -> Parts:
     """Raises TypeError if the instance can't be rebuilt from its class alone."""
     kind = type(instance)
     reduced = (kind, (instance.value,)) if isinstance(instance, Enum) else instance.__reduce_ex__(_PROTOCOL)
-    factory, arguments, state, items, pairs = (*reduced, None, None, None)[:5]  # The last three are optional.
+    padded: list[Any] = [*reduced, None, None, None]  # The last three are optional.
+    factory, arguments, state, items, pairs = padded[:5]
     if hasattr(instance, "__dict__") and state is vars(instance):
         state = dict(vars(instance))  # it belongs to the instance, and must not look like a shared dict
     if factory is _NEW_OBJECT:

@@ -149,10 +149,9 @@ class OsFile:
             _statx is not None
             and _statx(self._descriptor, b"", _AT_EMPTY_PATH, _STATX_NLINK, self._status) == 0
         ):
-            count: int
             mask, count = _STATX.unpack_from(self._status)
             if mask & _STATX_NLINK:
-                return count
+                return int(count)
         return os.fstat(self._descriptor).st_nlink
 
     def close(self) -> None:

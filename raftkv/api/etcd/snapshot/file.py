@@ -266,9 +266,8 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
 
 
 def _revision_of(position: bytes) -> int:
-    revision: int
     revision, _separator, _sub = POSITION.unpack_from(position)
-    return revision
+    return int(revision)
 
 
 def _newest_records(
