@@ -33,7 +33,7 @@ def go_program(name: str) -> str:
     """Builds go/`name`, unless Go finds it up to date. A module without source builds the tool it names."""
     go, source = go_tool(), GO_SOURCES / name
     if go is None:
-        raise Unavailable(f"building {name} needs Go 1.26 or newer")
+        raise Unavailable(f"building {name} needs Go 1.27 or newer")
     package = "." if (source / "main.go").exists() else "tool"
     _run(go, "build", "-buildvcs=false", "-o", CACHE / name, package, cwd=source)
     return str(CACHE / name)

@@ -83,5 +83,5 @@ def test_go(run: Run) -> None:
 @pytest.mark.needs("uv", "npx")
 def test_typescript(run: Run) -> None:
     run(OPENAPI_GENERATOR + documented("TypeScript"))
-    run("npx -y -p typescript@5 tsc --strict --skipLibCheck --target es2022 --module commonjs main.ts")
+    run("npx -y -p typescript@7 tsc --strict --skipLibCheck --target es2022 --module commonjs main.ts")
     assert run("node main.js") == EXPECTED

@@ -24,7 +24,7 @@ def newest(name: str) -> str:
         BUILT.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=BUILT) as scratch:
             # `go install` rejects these modules, because they have `replace` directives.
-            Path(scratch, "go.mod").write_text(f"module {name}\ngo 1.26\nrequire {module} {RELEASE}\n")
+            Path(scratch, "go.mod").write_text(f"module {name}\ngo 1.27\nrequire {module} {RELEASE}\n")
             subprocess.run(
                 [go, "build", "-mod=mod", "-buildvcs=false", "-o", name, module], cwd=scratch, check=True
             )
