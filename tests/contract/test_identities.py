@@ -131,7 +131,7 @@ def forged(issuer: Issuer) -> dict[str, str]:
     """Returns invalid tokens, keyed by their defect."""
     now, valid = int(time.time()), issuer.sign()
     head, body, signature = valid.split(".")
-    foreign_key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    foreign_key = jwt.Key.load(rsa.generate_private_key(public_exponent=65537, key_size=2048), "RS256")
     claims = jwt.decode(valid, options={"verify_signature": False})
     public = (
         issuer.keys["first"]
@@ -197,8 +197,10 @@ async def test_all_standard_token_variants_are_accepted(deployment: Deployment) 
         "an Azure managed identity": issuer.sign(iat=now - 300, exp=now + 24 * 3600),
         "a long-lived Entra ID token": issuer.sign(iat=now - 300, exp=now + 28 * 3600),
         "no iat, as in a SPIFFE JWT": issuer.sign(iat=None, nbf=None),
-        "no key id": jwt.encode(claims, issuer.keys["first"], "RS256"),
-        "no key id, and another key": jwt.encode(claims, issuer.keys["curve"], "ES256"),
+        "no key id": jwt.encode(claims, jwt.Key.load(issuer.keys["first"], "RS256"), "RS256"),
+        "no key id, and another key": jwt.encode(
+            claims, jwt.Key.load(issuer.keys["curve"], "ES256"), "ES256"
+        ),
         **{algorithm: issuer.sign(algorithm=algorithm) for algorithm in ("RS512", "PS256", "PS384")},
     }
     statuses = {name: (await deployment.get(token)).status for name, token in tokens.items()}

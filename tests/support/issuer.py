@@ -56,7 +56,12 @@ class Issuer:
             "exp": now + 600,
         }
         payload = {name: value for name, value in (defaults | claims).items() if value is not None}
-        return jwt.encode(payload, self.keys[key], algorithm, headers={"kid": key, **(header or {})})
+        return jwt.encode(
+            payload,
+            jwt.Key.load(self.keys[key], algorithm),
+            algorithm,
+            headers={"kid": key, **(header or {})},
+        )
 
     def document(self, path: str) -> Any:
         if path == "/.well-known/openid-configuration":
