@@ -88,6 +88,6 @@ async def test_other_work_runs_between_256_gets(node, monkeypatch, read_lease, v
         return envelope(item)
 
     monkeypatch.setattr(batch, "envelope", record)
-    await node.http("POST", "/v1/batch", GET * 256)
+    await node.http("POST", "/v1/batch?timeout=60", GET * 256)  # The lines share the timeout.
     runs = [len(list(run)) for event, run in groupby(events) if event == "get"]
     assert (sum(runs), max(runs)) == (256, in_a_row)
