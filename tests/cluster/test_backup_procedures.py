@@ -178,10 +178,14 @@ def test_several_machines_are_restored_at_once_or_one_by_one(
 
     pages = [f"n{number}=10.0.0.{number}:8401,http://10.0.0.{number}:8400" for number in (1, 2, 3)]
     site.manual(
-        "raftkv backup restore --from rados://raftkv/prod --data-dir restored "
+        "raftkv backup restore --from rados://raftkv/prod --snapshots rados://raftkv/prod-2 "
+        "--data-dir restored "
         "--member n1=10.0.0.1:8401,http://10.0.0.1:8400 --member n2=10.0.0.2:8401,http://10.0.0.2:8400 "
         "--member n3=10.0.0.3:8401,http://10.0.0.3:8400",
-        names={"restored": at_once.data_dir, **dict(zip(pages, at_once.members, strict=True))},
+        names={
+            "restored": at_once.data_dir,
+            **dict(zip(pages, at_once.members, strict=True)),
+        },
     )
     new_id = shell(site.quoted("openssl rand -hex 16"), tmp_path).strip()
     (secret := tmp_path / "secret").touch(0o600)
@@ -209,8 +213,8 @@ def test_several_machines_are_restored_at_once_or_one_by_one(
     site.manual("raftkv backup remove-cluster ID --delete-values", *store, "--yes", names={"ID": old})
     with site.bucket("store") as bucket:
         assert [name for name in bucket.names("") if old in name] == []
-    for new in (at_once, one_by_one):
-        new.starts_well("--snapshots", site.url("store"))
+    at_once.starts_well("--snapshots", site.url("second"))
+    one_by_one.starts_well("--snapshots", site.url("store"))
 
 
 @soak

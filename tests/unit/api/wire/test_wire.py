@@ -272,7 +272,7 @@ def test_a_key_is_rejected_only_beside_a_member_that_excludes_it(
     [
         ({"prefix": "p"}, {"end": "q"}, {"end": "p2"}),
         ({"prefix": "p"}, {"start": "p"}, {"start": "p1"}),
-        ({"prefix": ""}, {"start": "", "end": ""}, {"end_base64": "/w=="}),
+        ({"prefix": "p"}, {"start": "", "end": ""}, {"end_base64": "cP8="}),  # "p" and 0xFF
         ({"key": "k"}, {"prefix": "k", "start": "a", "end": "l"}, {"prefix": "p"}),
         ({"key": "k"}, {"end": "k0"}, {"end": "k"}),
         ({"key": "k"}, {"prefix_base64": "aw=="}, {"prefix_base64": "bA=="}),  # "k" and "l"
