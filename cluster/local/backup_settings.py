@@ -22,7 +22,6 @@ import click
 from cluster.local.data_directory import (
     command_for,
     data_dir_on_port,
-    has_members,
     has_offloaded_values,
     own_store,
 )
@@ -60,6 +59,7 @@ class _Saved(NamedTuple):
     current: BackupSettings | None
     by_url: Mapping[str, BackupSettings]
     have_ended: bool = False
+    origin: str = ""  # the directory that this one was copied or moved from, if that had a store elsewhere
 
 
 def choose_backups(
@@ -76,6 +76,11 @@ def choose_backups(
     """
     saved = _load(data_dir, ignores_damage=not reuses_store)
     own_url = own_store(data_dir).as_uri()
+    if url is None and saved.origin and reuses_store:
+        raise click.UsageError(
+            f"{data_dir} comes from {saved.origin}, which had a backup store. A copy must not use that "
+            "store: pass another --snapshots, or --no-snapshots. After a move, pass --snapshots again."
+        )
     if url is None and saved.current and reuses_store:
         url = saved.current.url
         if url != own_url:
@@ -97,7 +102,7 @@ def choose_backups(
 
 
 def have_backups_ended(data_dir: Path) -> bool:
-    """Whether an earlier run has ended the cluster's backups with `--no-snapshots`, or this is a copy."""
+    """Whether an earlier run has ended the cluster's backups with `--no-snapshots`."""
     return _load(data_dir, ignores_damage=True).have_ended
 
 
@@ -141,9 +146,8 @@ def _load(data_dir: Path, *, ignores_damage: bool) -> _Saved:
             by_url[url] = BackupSettings(url, key_file and str(key_file), variables)
         is_original = known["data_dir"] == str(data_dir.resolve())
         current = moved.get(known["url"], known["url"] if is_original else "")
-        # After a rename, the nodes ask for their store. They would send a copy to its original's.
-        is_copy = not is_original and has_members(Path(known["data_dir"]))
-        return _Saved(by_url.get(current), by_url, have_ended=known["url"] is None or is_copy)
+        origin = known["data_dir"] if current == "" and known["url"] else ""
+        return _Saved(by_url.get(current), by_url, have_ended=known["url"] is None, origin=origin)
     except FileNotFoundError:
         return nothing
     except (ValueError, KeyError, TypeError) as error:

@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 
+import click
 import pytest
 
 from cluster.local.backup_settings import choose_backups, have_backups_ended, save_backups, trial_ceph_dir
@@ -48,12 +49,6 @@ def test_only_a_run_without_the_store_counts_as_its_end(data, tmp_path):
     assert have_backups_ended(copy)
 
 
-def test_a_copy_starts_without_a_store_while_its_original_exists(data, tmp_path):
-    start(data, "file:///store")
-    copy = shutil.copytree(data, tmp_path / "copy")
-    assert (have_backups_ended(copy), have_backups_ended(data)) == (True, False)
-
-
 def test_a_store_keeps_its_key_while_it_is_not_in_use(data, tmp_path):
     first = start(data, "file:///store", key_file=tmp_path / "keys")
     assert not start(data, "file:///mistyped").key_file
@@ -83,7 +78,10 @@ def test_offloaded_values_keep_their_key(data, tmp_path):
 
 def test_a_copied_directory_stays_out_of_the_original_store(data, tmp_path):
     start(data, "file:///store")
-    assert start(data.rename(tmp_path / "copy")) is None
+    copy = shutil.copytree(data, tmp_path / "copy")
+    with pytest.raises(click.UsageError, match="must not use that store"):
+        start(copy)
+    assert start(copy, "file:///another") == start(copy) != start(data)
 
 
 def test_only_a_ceph_that_the_script_created_is_started_again(data, tmp_path):
