@@ -169,8 +169,11 @@ class Survey:
         so would revisions, which a restore derives from its clock. Backups from before protocol level 13 have
         nothing better."""
         has_epochs = any(each.epoch for each in self.facts[other].histories)
-        is_unordered = other != latest and has_epochs and not self.precedes(other, latest)
-        return is_unordered and self.backup(other).has_writes
+        if other == latest or not has_epochs:
+            return False
+        # A restore by 0.11.0 inherited no epochs, so only an ancestor may know that it continues `other`.
+        is_ordered = any(self.precedes(other, each) for each in self.lineage(latest) - {other})
+        return not is_ordered and self.backup(other).has_writes
 
     def _fork_from(self, source: str, cluster: str) -> Fork | None:
         return next((fork for fork in self.forks(cluster) if fork.cluster == source), None)

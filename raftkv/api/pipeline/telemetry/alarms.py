@@ -28,7 +28,7 @@ ALARMS = {
     ),
     "client_url_failing": "The node is not reachable at its advertised client URL.",
     "predecessor_running": "A member of the original cluster is still running after a recovery or restore.",
-    "competing_cluster": "This cluster is missing the writes of one that diverged in a restore.",
+    "competing_cluster": "This cluster may be missing the writes of one that diverged in a restore.",
     "state_diverged": "This node's data differs from the leader's or a majority's.",
     "disk_slow": "Journal sync latency is so high that the node avoids becoming the leader.",
     "store_unreachable": "The node cannot reach the backup store.",
@@ -250,13 +250,13 @@ def _competitor_advice(others: Sequence[RelatedBackup]) -> str:
     choice = clusters[0] if len(clusters) == 1 else "ID"
     removals = (f"`raftkv backup remove-cluster {each.cluster} {each.options}`" for each in others)
     return (
-        f"cluster {' and '.join(clusters)} has diverged from this one through a restore, and its writes are "
-        "missing here. It ran on after that restore, the nodes have run on two sets of disks, or another "
-        f"deployment uses their store. Compare the clusters with `raftkv backup status {options}`. "
-        "To keep the other cluster's data, stop these nodes, move their data directories aside, run `raftkv "
-        f"backup restore {options} --cluster {choice} --data-dir DIR` with their --member and --snapshots "
-        "options and the --accept-loss that it prints, and give each node its subdirectory of DIR "
-        "(Kubernetes: `raftkv kubernetes recover`). To keep this cluster's data, move the other cluster to a "
-        "store of its own, or stop it and erase its data directories, even under a mount point. An hour "
-        f"later, run {' and '.join(removals)}"
+        f"cluster {' and '.join(clusters)} may have writes that are missing here. Either a restore has "
+        "replaced it, the nodes have run on two sets of disks, or another deployment uses their backup "
+        f"store. Compare the clusters with `raftkv backup status {options}`. To keep this cluster's data, "
+        "move the other cluster to a store of its own, or stop it and erase its data directories, even under "
+        f"a mount point. An hour later, run {' and '.join(removals)}. To give up this cluster's data for the "
+        "other's, stop these nodes, move their data directories aside, run `raftkv backup restore "
+        f"{options} --cluster {choice} --data-dir DIR` with their --member and --snapshots options and the "
+        "--accept-loss that it prints, and give each node its subdirectory of DIR (Kubernetes: `raftkv "
+        "kubernetes recover`)"
     )

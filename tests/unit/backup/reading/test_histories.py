@@ -304,6 +304,19 @@ def test_the_nodes_report_a_predecessor_that_would_block_an_automatic_restore(ru
     assert [each.cluster for each in related.competitors] == [A] * (runs_on and auto_restore)
 
 
+def test_a_restore_continues_what_an_automatic_one_without_epochs_had_continued() -> None:
+    first = Disk()
+    first.apply(*[Put(b"app", b"good")] * 3)
+    first.save("store", day=1)
+    index, first.machine.epochs = first.machine.applied_index, ()  # as 0.11.0 restores
+    membership = replace(membership_of(B, MEMBERS), predecessors=(Predecessor(A, abandoned=False),))
+    Disk(first.machine, membership).save("store", day=2)
+    record_forks(store_at("store").bucket, B, [Fork(A, index, 0)])
+
+    restored().save("store", day=3)
+    assert latest_value() == "good"
+
+
 def test_a_second_restore_records_the_first_only_with_consent() -> None:
     old = Disk()
     old.apply(*[Put(b"app", b"good")] * 3)
