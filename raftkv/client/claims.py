@@ -7,18 +7,21 @@ from typing import Final
 
 _QUEUE_CLAIM: Final = re.compile(r"/taken/\d{12,}\Z")
 _LEASE: Final = re.compile(r"[0-9a-f]+")  # A Consul session has another form.
-_DELAY: Final = b"backoff"  # the value of a job's claim that no worker holds
 
 
-def is_claim(key: str, lease: str | None, value: bytes | None = None) -> bool:
+def is_claim(key: str, lease: str | None) -> bool:
     """Whether the key is a client's claim on a lock or on a queue's job.
 
     Claims are neither imported nor copied, because their holders would never release the duplicates.
-    The key that delays a job has no holder. Pass the `value` to tell it apart, if its expiry can be kept.
     """
     if lease is None:
         return False
     # A lock's key is NAME/LEASE_ID, as in etcd. The claim on a job is QUEUE/taken/JOB_ID.
     if key.endswith(f"/{lease}") or (_LEASE.fullmatch(lease) and key.endswith(f"/{int(lease, 16)}")):
         return True
-    return _QUEUE_CLAIM.search(key) is not None and value != _DELAY
+    return _QUEUE_CLAIM.search(key) is not None
+
+
+def is_delay(key: str, value: bytes | str | None) -> bool:
+    """Whether the key delays a job. It is a claim without a holder, so it can be copied with its expiry."""
+    return value in (b"backoff", "backoff") and _QUEUE_CLAIM.search(key) is not None

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, TypeAlias, get_args
 
-from raftkv.client.claims import is_claim
+from raftkv.client.claims import is_claim, is_delay
 from raftkv.client.coordination import Coordination
 from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after, transaction
 from raftkv.client.durations import seconds_text
@@ -348,7 +348,7 @@ class _Copy:
         """Returns whether the pair needs a write. Otherwise, it counts the pair as skipped, unchanged or
         conflicting. Until writing has begun, a conflict raises ClientError instead."""
         source, counts = pair.source, self._counts
-        omits_claim = self._prefix and not self._moves and is_claim(source.key, source.lease, source.value)
+        omits_claim = self._prefix and not self._moves and self._is_claim(source)
         if omits_claim or (self._existing == "skip" and pair.existing and not pair.is_copied):
             counts.skipped.add(source.key)
         elif pair.is_copied and not self._moves:
@@ -361,10 +361,14 @@ class _Copy:
             raise conflict
         return False
 
+    def _is_claim(self, item: Item) -> bool:
+        """A copy keeps a job's delay. A move in several steps would leave the job without it for a while."""
+        return is_claim(item.key, item.lease) and (self._moves or not is_delay(item.key, item.value))
+
     def _conflict(self, pair: Pair) -> ClientError | None:
         key, existing = pair.destination, pair.existing
         for item in (pair.source, existing):
-            if item is not None and is_claim(item.key, item.lease, item.value):
+            if item is not None and self._is_claim(item):
                 detail = f"{item.key!r} holds a lock or a queue's job; try again when it has been released"
                 return _error("lock_held", detail)
         if len(key_bytes(key)) > (maximum := self._limits["key_bytes_max"]):

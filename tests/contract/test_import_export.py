@@ -113,14 +113,16 @@ def test_a_delayed_job_stays_delayed_unless_expiries_are_dropped(kv, client, tmp
     assert kv("import", tmp_path / "ndjson", "--prefix=permanent/", "--no-ttl").exit_code == 0
     assert kv("cp", "--prefix", "from/", "copy/").exit_code == 0
     assert kv("export", "--prefix=from/", "--format=yaml").exit_code == 2
-    assert kv("mv", "--prefix", "from/", "moved/").exit_code == 0
+    assert kv("import", tmp_path / "dir", "--prefix=timeless/", "--no-ttl").exit_code == 0
+    assert "holds a lock or a queue's job" in kv("mv", "--prefix", "from/", "moved/").stderr
+    assert "delays a job" in kv("import", tmp_path / "ndjson", "--prefix=synced/", "--prune").stderr
 
     def state(name):
         (job,) = client.queue(f"{name}/mail").jobs()
         return job.state
 
-    assert set(map(state, ("ndjson", "dir", "copy", "moved"))) == {"delayed"}
-    assert set(map(state, ("dropped", "permanent"))) == {"ready"}
+    assert set(map(state, ("ndjson", "dir", "copy", "from"))) == {"delayed"}
+    assert set(map(state, ("dropped", "permanent", "timeless"))) == {"ready"}
 
 
 @pytest.mark.parametrize(("name", "holds"), [("{:x}", True), ("{:d}", True), ("{:o}", False)])

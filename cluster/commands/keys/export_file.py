@@ -24,7 +24,7 @@ from cluster.commands.output import STDOUT, escaped, writing_to
 from cluster.commands.progress import ProgressCounter
 from cluster.formats import format_of_name, ndjson
 from cluster.formats.records import Entry, FormatError
-from raftkv.client.claims import is_claim
+from raftkv.client.claims import is_claim, is_delay
 from raftkv.client.encoding import item_of, key_bytes, key_of, key_text
 from raftkv.client.responses import Item
 from raftkv.system.phrases import counted
@@ -164,7 +164,7 @@ class ExportFile:
             for fields in map(msgspec.json.decode, ndjson.unsealed(lines)):
                 item, copy_to = item_of(fields), None
                 left_ms = fields.get("expires_in_ms")
-                if is_claim(item.key, item.lease, None if left_ms is None else item.value):
+                if is_claim(item.key, item.lease) and (left_ms is None or not is_delay(item.key, item.value)):
                     claims += 1
                     continue
                 if item.lease and not self.records_expiries:

@@ -44,7 +44,7 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
-from raftkv.client.claims import is_claim
+from raftkv.client.claims import is_claim, is_delay
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.errors import Forbidden, ValueLost
@@ -437,10 +437,9 @@ class FileImport:
 
 
 def _is_claim(record: Record) -> bool:
-    value = record.operation.get("value") if record.expires_in_ms else None
-    return is_claim(
-        record.key, record.lease, value.encode(errors="replace") if isinstance(value, str) else None
-    )
+    if is_delay(record.key, record.operation.get("value")):
+        return record.expires_in_ms is None  # Without its expiry, it would hold the job for ever.
+    return is_claim(record.key, record.lease)
 
 
 def _is_skipped(record: Record) -> bool:

@@ -43,6 +43,7 @@ from cluster.commands.progress import BLOCK_BYTES, ProgressCounter
 from cluster.formats.records import Damaged, FormatError, Record, Report
 from raftkv.api.wire.headers import media_type
 from raftkv.client import ClientError, StreamCut
+from raftkv.client.claims import is_delay
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.errors import ValueLost
 from raftkv.kv.record import Key
@@ -118,6 +119,8 @@ class _Prune:
                     f"{record.location} is not a plain key and value. --prune does not support other "
                     "operations, conditions, TTLs or unknown fields"
                 )
+            if is_delay(record.key, record.operation.get("value")):
+                raise FormatError(f"{record.location} delays a job, which --prune would run immediately")
             self._records[self._prefix + record.key] = record
         if all(record.is_temporary or _is_placeholder(key) for key, record in self._records.items()):
             raise FormatError(
