@@ -115,7 +115,8 @@ def test_a_delayed_job_stays_delayed_unless_expiries_are_dropped(kv, client, tmp
     assert kv("export", "--prefix=from/", "--format=yaml").exit_code == 2
     assert kv("import", tmp_path / "dir", "--prefix=timeless/", "--no-ttl").exit_code == 0
     assert "holds a lock or a queue's job" in kv("mv", "--prefix", "from/", "moved/").stderr
-    assert "delays a job" in kv("import", tmp_path / "ndjson", "--prefix=synced/", "--prune").stderr
+    stripped = kv("export", "--prefix=from/mail/", "--strip-prefix").stdout_bytes
+    assert "delays a job" in kv("import", "-", "--prefix=synced/", "--prune", stdin=stripped).stderr
 
     def state(name):
         (job,) = client.queue(f"{name}/mail").jobs()

@@ -119,7 +119,7 @@ class _Prune:
                     f"{record.location} is not a plain key and value. --prune does not support other "
                     "operations, conditions, TTLs or unknown fields"
                 )
-            if is_delay(record.key, record.operation.get("value")):
+            if is_delay(self._prefix + record.key, record.operation.get("value")):
                 raise FormatError(f"{record.location} delays a job, which --prune would run immediately")
             self._records[self._prefix + record.key] = record
         if all(record.is_temporary or _is_placeholder(key) for key, record in self._records.items()):
