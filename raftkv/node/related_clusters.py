@@ -97,7 +97,7 @@ class RelatedClusters:
         for cluster in sorted(set(competitors) - before):
             log.error(
                 "competing_cluster cluster=%s store=%s: it has diverged from this cluster through a "
-                "restore, and its writes are missing here",
+                "restore, and may have writes that are missing here",
                 cluster,
                 self._store.url,
             )

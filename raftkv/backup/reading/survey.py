@@ -172,8 +172,11 @@ class Survey:
         if other == latest or not has_epochs:
             return False
         # A restore by 0.11.0 inherited no epochs, so only an ancestor may know that it continues `other`.
-        is_ordered = any(self.precedes(other, each) for each in self.lineage(latest) - {other})
-        return not is_ordered and self.backup(other).has_writes
+        # One without backups knows only an index, which a rollback uses again.
+        later = (
+            each for each in self.lineage(latest) - {other} if each == latest or self.facts[each].has_backups
+        )
+        return not any(self.precedes(other, each) for each in later) and self.backup(other).has_writes
 
     def _fork_from(self, source: str, cluster: str) -> Fork | None:
         return next((fork for fork in self.forks(cluster) if fork.cluster == source), None)

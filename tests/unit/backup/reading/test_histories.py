@@ -317,6 +317,23 @@ def test_a_restore_continues_what_an_automatic_one_without_epochs_had_continued(
     assert latest_value() == "good"
 
 
+def test_an_ancestor_without_backups_does_not_hide_older_disks() -> None:
+    first = Disk()
+    first.apply(*[Put(b"app", b"shared")] * 3)
+    returned = Disk(first.machine)
+    first.apply(*[Put(b"app", b"abandoned")] * 9)
+    predecessors = tuple(Predecessor(each, abandoned=False) for each in (B, A))
+    third = Disk(first.machine, replace(membership_of(C, MEMBERS), predecessors=predecessors))
+    third.save("store", day=2)
+    index = first.machine.applied_index
+    record_forks(store_at("store").bucket, C, [Fork(B, index, 0), Fork(A, index, 0)])
+    restored().save("store", day=900)
+
+    returned.apply(Put(b"app", b"live"))
+    returned.save("store", day=0)
+    assert latest_value() is None
+
+
 def test_a_second_restore_records_the_first_only_with_consent() -> None:
     old = Disk()
     old.apply(*[Put(b"app", b"good")] * 3)
