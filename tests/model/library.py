@@ -10,6 +10,7 @@ from itertools import pairwise
 from typing import Any
 
 from raftkv.client import Client, ClientError, LineResult, NotFound
+from raftkv.client.retry import CLIENT_LIMIT
 from raftkv.client.transport import uploads
 from tests.model.client import SLACK_S
 from tests.model.history import Call, Failure, Response, Violation
@@ -69,7 +70,13 @@ class LibraryClient(Role):
         except NotFound:
             self.record(call, Response({"items": []}))
         except ClientError as error:
-            self.record(call, _failure(error))
+            # On a busy machine, a call's time can be up before the event loop sends it. The checker still
+            # verifies that it had no effect.
+            is_starved = not self.is_timed and (error.problem.code, error.outcome) == (
+                CLIENT_LIMIT,
+                "not_applied",
+            )
+            self.record(call, Failure(CLIENT_LIMIT, unknown=False) if is_starved else _failure(error))
         # An upload's timeout limits the time without progress. These values are sent in one step, so the
         # first send is the only progress.
         moments = [call.invoked, *sends[:1], self.history.now()]
