@@ -1,5 +1,6 @@
 """A protection ends only by name, in restarts, copies, restores and recoveries."""
 
+import asyncio
 import secrets
 from functools import partial
 
@@ -46,7 +47,8 @@ class Site:
         """Runs a node until the cluster has recorded its settings, and its backup is current."""
         with self.node(directory, **settings) as node:
             node.client.put("secret", VALUE)
-            wait_until(partial(is_settled, self._started[-1]))
+            raft = self._started[-1]
+            wait_until(lambda: asyncio.run_coroutine_threadsafe(is_settled(raft), raft._loop).result())
 
     def refusal(self, directory="node", **settings):
         with pytest.raises(ConfigError) as caught, self.node(directory, **settings):
@@ -63,7 +65,8 @@ class Site:
         return verdict
 
 
-def is_settled(raft):
+async def is_settled(raft):
+    """Runs on the node's event loop, because another thread could see its state half changed."""
     membership, jobs, settings = raft.engine.core.committed_membership, raft._stores, raft._protections
     if jobs is not None:
         is_current = jobs.archived() >= raft.machine.applied_index
