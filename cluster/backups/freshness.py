@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftkv.client import ClientError, SyncClient
+from raftkv.client import ClientError, SyncClient, Unavailable
 from raftkv.raft.core.quorum import majority
 
 NODE_S: Final = 5.0  # The timeout for each node. It is long enough for an election.
@@ -37,6 +37,15 @@ def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
     url = max(statuses, key=lambda each: statuses[each]["applied_index"])
     # Its data has aged while the others were tried, so it is asked again.
     return ChosenNode(url, describe_staleness(client.status(url)))
+
+
+def confirm_revision(client: SyncClient) -> tuple[int, str]:
+    """Returns the revision that a current copy has, or 0 and why no copy is known to be current. A status
+    can't tell, because a partitioned node may report it, and another one may send the copy."""
+    try:
+        return client.revision(), ""
+    except Unavailable as error:
+        return 0, f"no quorum could confirm that it is current: {error}"
 
 
 def describe_suspension(client: SyncClient, status: Mapping[str, Any]) -> str:

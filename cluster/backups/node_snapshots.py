@@ -1,7 +1,7 @@
 """Reads snapshots through a node's HTTP API, with the same interface (`Reader`) as a backup store.
 
-Chunks are requested from the node that sent the manifest: without a shared store, no other node has them.
-Failures are raised as the errors of a backup store, because callers already clean up after those.
+Any node serves the snapshots in a backup store. One on a node's disk is read from the node that sent its
+manifest. Failures are raised as the errors of a backup store, because callers already clean up after those.
 """
 
 from __future__ import annotations
@@ -27,29 +27,26 @@ class NodeReader:
 
     advice = "Try again; if that doesn't help, `raftkv backup verify` checks the node's own copy."
 
-    def __init__(
-        self, client: SyncClient, *, local: bool = False, has_store: Callable[[], bool | None] = lambda: None
-    ) -> None:
-        self._local = local  # whether to read the node's own disk, even if it has a store
-        self._has_store = has_store
+    def __init__(self, client: SyncClient, *, local: bool = False) -> None:
+        self._local = local  # whether to read a node's own disk. The client finds it behind a load balancer.
         self._client = client
         self._manifest: Manifest | None = None  # The most recently fetched manifest.
-        self._node: str | None = None  # the URL of the node that sent it
+        self.node: str | None = None  # the URL of the node whose disk has it
         # The latest chunk is cached, because it is sent whole but read in parts.
         self._chunk: _Chunk | None = None
 
     def location(self, name: str) -> str:
-        return f"{name} of {without_credentials(self._node or self._client.node)}"
+        return f"{name} of {without_credentials(self.node or self._client.node)}"
 
     def manifest(self, snapshot: str) -> Manifest:
         if self._manifest is not None and self._manifest.id == snapshot:  # Another node might answer now.
             return self._manifest
         data = self._call_node(partial(self._client.snapshot_manifest, snapshot))
-        self._node = self._client.node
+        self.node = self._client.node if self._local else None
         manifest = decode_manifest(data)
         if manifest.id != snapshot:
             raise SnapshotDamaged(
-                f"{self._node} returned the manifest of {manifest.id} instead of that of {snapshot}"
+                f"{self._client.node} returned the manifest of {manifest.id} instead of that of {snapshot}"
             )
         self._manifest = manifest
         return manifest
@@ -58,7 +55,7 @@ class NodeReader:
         """A read from the start always fetches the chunk, so that a retry doesn't get the same bad copy."""
         chunk = self._chunk
         if offset == 0 or chunk is None or (chunk.snapshot, chunk.number) != (snapshot, number):
-            data = self._call_node(partial(self._client.snapshot_chunk, snapshot, number, self._node))
+            data = self._call_node(partial(self._client.snapshot_chunk, snapshot, number, self.node))
             chunk = self._chunk = _Chunk(snapshot, number, data)
         end = None if size is None else offset + size
         return chunk.data[offset:end]
@@ -67,10 +64,7 @@ class NodeReader:
         try:
             return call(local=self._local)
         except ClientError as error:
-            if self._local or not isinstance(error, NotFound) or self._has_store() is not False:
-                raise _to_store_error(error) from error
-        self._local = True  # The client then looks for the node that has it, behind any load balancer.
-        return self._call_node(call)
+            raise _to_store_error(error) from error
 
 
 def _to_store_error(error: ClientError) -> RaftkvError:

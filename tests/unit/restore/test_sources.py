@@ -85,7 +85,7 @@ def test_a_reader_never_answers_with_another_manifest_or_chunk_that_it_has_kept(
 
 def test_damage_is_blamed_on_the_node_that_sent_the_manifest(tmp_path: Path) -> None:
     manifest = Source(tmp_path, count=5).publish(2)
-    reader = NodeReader(client := Node(manifest))
+    reader = NodeReader(client := Node(manifest), local=True)
     assert reader.location("chunk") == "chunk of first"
 
     reader.manifest(manifest.id)

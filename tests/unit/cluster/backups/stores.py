@@ -25,6 +25,10 @@ def member(otherwise=None, **fields: object):
     def respond(request):
         if request.target.startswith("/readyz"):
             return Reply(200) if status["ready"] else problem(503, "not_ready")
+        if request.target.startswith("/v1/kv?") and not status["ready"]:
+            return problem(503, "no_leader")
+        if request.target.startswith("/v1/kv?") and "revision" in fields:
+            return Reply(200, json.dumps({"revision": status["revision"]}).encode())
         return (
             Reply(200, json.dumps(status).encode()) if request.target == "/v1/status" else otherwise(request)
         )

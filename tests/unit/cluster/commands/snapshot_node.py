@@ -17,6 +17,8 @@ def serving(local: Path, snapshot: Manifest) -> Callable[[Request], Word]:
     def respond(request: Request) -> Word:
         if request.target == "/v1/status":
             return Reply(200, json.dumps(single_node_status()).encode())
+        if request.target.startswith("/v1/kv?"):
+            return Reply(200, json.dumps({"revision": snapshot.revision}).encode())
         match request.target.removesuffix("?local=true").removeprefix("/v1/snapshots").split("/")[1:]:
             case []:
                 return Reply(200, json.dumps({"snapshots": [{"id": snapshot.id}]}).encode())
