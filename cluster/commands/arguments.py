@@ -8,6 +8,7 @@ import io
 import math
 import os
 import re
+import stat
 import sys
 from contextlib import suppress
 from typing import Any, BinaryIO, cast
@@ -96,7 +97,9 @@ def is_value_literal(ctx: click.Context) -> bool:
     return False
 
 
-def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> BinaryIO:
+def file_of(
+    ctx: click.Context, parameter: click.Parameter, text: str | None, *, replaces_value: bool = True
+) -> BinaryIO:
     """Opens the argument without reading it. It defaults to stdin, and an empty stdin is then treated as a
     forgotten VALUE."""
     if text is not None and isinstance(parameter, click.Argument) and is_value_literal(ctx):
@@ -104,10 +107,12 @@ def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) ->
     if text is None and (sys.stdin.isatty() or _is_at_end(sys.stdin.buffer)):
         raise click.UsageError("missing VALUE: specify a string, @FILE, or < FILE. Use '' for an empty value")
     if text is None or text == "-":
-        return io.BytesIO(sys.stdin.buffer.read()) if sys.stdin.isatty() else sys.stdin.buffer
+        file = io.BytesIO(sys.stdin.buffer.read()) if sys.stdin.isatty() else sys.stdin.buffer
+        return unless_empty(file) if replaces_value else file
     if text.startswith("@") and not text.startswith("@@"):
         try:
-            return ctx.find_root().with_resource(open(text[1:], "rb"))
+            file = ctx.find_root().with_resource(open(text[1:], "rb"))  # noqa: SIM115 (the context closes it)
+            return unless_empty(file) if replaces_value and not file.seekable() else file
         except OSError as error:
             # The text may be a password that begins with @, so it is shown only if it is evidently a path.
             name = text[1:]
@@ -121,12 +126,23 @@ def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) ->
 
 
 def bytes_or_stdin(ctx: click.Context, parameter: click.Parameter, text: str | None) -> bytes:
-    return file_of(ctx, parameter, text).read()
+    """For a value that is appended or compared. Empty input does no harm there."""
+    return file_of(ctx, parameter, text, replaces_value=False).read()
 
 
 def bytes_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> bytes | None:
     """Returns the bytes that the argument stands for, or None if it is omitted."""
     return None if text is None else bytes_or_stdin(ctx, parameter, text)
+
+
+def unless_empty(file: BinaryIO) -> BinaryIO:
+    """Rejects empty input, which is what a pipe delivers if its writer fails. A regular file may be empty."""
+    with suppress(io.UnsupportedOperation):
+        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            return file
+    if _is_at_end(file):
+        raise click.UsageError("the input is empty. Check its source, or pass '' for an empty value")
+    return file
 
 
 def _is_at_end(file: BinaryIO) -> bool:
@@ -135,6 +151,3 @@ def _is_at_end(file: BinaryIO) -> bool:
     first = file.read(1)
     file.seek(-len(first), io.SEEK_CUR)
     return not first
-
-
-VALUE = click.argument("value", callback=bytes_or_stdin, required=False)

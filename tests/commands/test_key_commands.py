@@ -169,3 +169,39 @@ def test_the_documented_pipe_deletes_exactly_the_listed_keys(client) -> None:
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     subprocess.run(["sh", "-c", recipe], env=os.environ | {"PATH": path}, check=True)
     assert {item.key for item in client.list()} == KEYS
+
+
+@pytest.mark.parametrize("line", ["kv put app/a -", "kv cas app/a - --expected app/a", "queue put q -"])
+def test_the_empty_output_of_a_failed_command_is_not_stored(client, line) -> None:
+    before, done = client.revision(), run_text(*line.split())
+    assert (done.returncode, client.revision()) == (2, before)
+    assert "pass '' for an empty value" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "value"),
+    [
+        ("false | put -", b"app/a"),
+        ("put - < /dev/null", b"app/a"),
+        ("put @<(false)", b"app/a"),
+        ("put @<(printf x)", b"x"),
+        ("echo | put -", b"\n"),
+        ("put - < empty", b""),
+        ("put @empty", b""),
+        ("put @/dev/null", b""),
+        ("false | put ''", b""),
+    ],
+)
+def test_an_empty_value_comes_only_from_a_file_or_an_argument(client, tmp_path, line, value) -> None:
+    (tmp_path / "empty").touch()
+    script = f'put() {{ "$0" -m raftkv kv put app/a "$@"; }}; {line}'
+    done = subprocess.run(
+        ["bash", "-c", script, sys.executable], cwd=tmp_path, capture_output=True, check=False
+    )
+    assert (done.returncode, client.get("app/a").value) == (2 if value == b"app/a" else 0, value)
+
+
+@pytest.mark.parametrize("line", ["append blank -", "diff blank -", "cas blank x --expected -"])
+def test_empty_input_is_accepted_where_it_replaces_nothing(client, line) -> None:
+    client.put("blank", "")
+    assert run_text("kv", *line.split()).returncode == 0
