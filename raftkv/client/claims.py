@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 _QUEUE_CLAIM: Final = re.compile(r"/taken/\d{12,}\Z")
+_JOB: Final = re.compile(r"/jobs/\d{12,}\Z")
 _LEASE: Final = re.compile(r"[0-9a-f]+")  # A Consul session has another form.
 
 
@@ -25,3 +26,8 @@ def is_claim(key: str, lease: str | None) -> bool:
 def is_delay(key: str, value: bytes | str | None) -> bool:
     """Whether the key delays a job. It is a claim without a holder, so it can be copied with its expiry."""
     return value in (b"backoff", "backoff") and _QUEUE_CLAIM.search(key) is not None
+
+
+def is_job(key: str) -> bool:
+    """A job sorts before its delay, but must be written after it, or a waiting worker would take it early."""
+    return _JOB.search(key) is not None

@@ -3,7 +3,7 @@
 If everything fits into one transaction, the copy is atomic. Otherwise the keys are read twice, page by
 page: first to find whatever would stop the copy halfway, and then to write. Values are not kept in between,
 so memory doesn't grow with their total size. Such a copy can't read at one revision, because its own writes
-may push that revision out of the history.
+may push that revision out of the history. If there are delayed jobs, an extra pass writes their delays first.
 
 No progress is recorded anywhere. A second run resumes because moved keys are gone from the source, and copied
 keys are equal to their destinations.
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, TypeAlias, get_args
 
-from raftkv.client.claims import is_claim, is_delay
+from raftkv.client.claims import is_claim, is_delay, is_job
 from raftkv.client.coordination import Coordination
 from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after, transaction
 from raftkv.client.durations import seconds_text
@@ -45,6 +45,7 @@ from raftkv.system.clock import now_s
 from raftkv.system.threads import in_thread
 
 Existing: TypeAlias = Literal["fail", "overwrite", "skip"]
+_Filter: TypeAlias = Callable[[Item], bool]
 
 ATTEMPTS_MAX: Final = 8  # A key that changes all the time is reported rather than retried for ever.
 STEPS_IN_FLIGHT: Final = 4  # Concurrent steps overlap their round trips, and share an fsync.
@@ -253,6 +254,11 @@ class _Copy:
             raise _error("precondition_failed", detail)
         return self._result(done, atomic=atomic)
 
+    def _follows_delays(self, item: Item) -> bool:
+        """Leaves out a job that was added after the copy began, whose delay may have been missed."""
+        is_new_job = self._prefix and item.create_revision > self._start_revision and is_job(item.key)
+        return not (is_new_job or _is_delay(item))
+
     def _result(self, keys: int, *, atomic: bool) -> Copied:
         counts = self._counts
         revision = max(counts.revision, self._start_revision)
@@ -288,10 +294,10 @@ class _Copy:
         for pair in step.pairs:
             on_check(pair.source.key, pair.destination, pair.existing is not None and not pair.is_copied)
 
-    async def _steps(self, counts: _Counts) -> AsyncGenerator[Step]:
+    async def _steps(self, counts: _Counts, selects: _Filter = lambda item: True) -> AsyncGenerator[Step]:
         maxima = self._limits["transaction_operations_max"], min(STEP_BYTES, self._limits["body_bytes_max"])
         step = Step()
-        async with aclosing(self._pairs(counts)) as pairs:
+        async with aclosing(self._pairs(counts, selects=selects)) as pairs:
             async for pair in pairs:
                 is_upload = self._needs_upload(pair)
                 if is_upload or not step.add(pair, *maxima):
@@ -306,13 +312,15 @@ class _Copy:
         is_too_large = pair.source.is_large or pair.body_bytes > self._limits["body_bytes_max"]
         return is_too_large and not pair.is_copied
 
-    async def _pairs(self, counts: _Counts, revision: int | None = None) -> AsyncGenerator[Pair]:
+    async def _pairs(
+        self, counts: _Counts, revision: int | None = None, selects: _Filter = lambda item: True
+    ) -> AsyncGenerator[Pair]:
         """Begins a pass over the source. Yields the pairs that need a write, and counts the others."""
         self._counts = counts
         is_empty, follows_put = True, False
         async with aclosing(self._read_pairs(revision)) as pairs:
             async for pair in pairs:
-                is_empty, is_wanted = False, self._classify(pair)
+                is_empty, is_wanted = False, selects(pair.source) and self._classify(pair)
                 is_put = is_wanted and not pair.is_copied
                 pair.is_adjacent &= follows_put and is_put
                 follows_put = is_put
@@ -348,6 +356,7 @@ class _Copy:
         """Returns whether the pair needs a write. Otherwise, it counts the pair as skipped, unchanged or
         conflicting. Until writing has begun, a conflict raises ClientError instead."""
         source, counts = pair.source, self._counts
+        counts.has_delays |= _is_delay(source)
         omits_claim = self._prefix and not self._moves and self._is_claim(source)
         if omits_claim or (self._existing == "skip" and pair.existing and not pair.is_copied):
             counts.skipped.add(source.key)
@@ -363,7 +372,7 @@ class _Copy:
 
     def _is_claim(self, item: Item) -> bool:
         """A copy keeps a job's delay. A move in several steps would leave the job without it for a while."""
-        return is_claim(item.key, item.lease) and (self._moves or not is_delay(item.key, item.value))
+        return is_claim(item.key, item.lease) and (self._moves or not _is_delay(item))
 
     def _conflict(self, pair: Pair) -> ClientError | None:
         key, existing = pair.destination, pair.existing
@@ -385,7 +394,8 @@ class _Copy:
 
     async def _write_all(self, in_flight_max: int, on_progress: Callable[[int], None]) -> int:
         """Returns the number of keys written. A TaskGroup would wrap errors in an ExceptionGroup."""
-        done = 0
+        passes = [_is_delay, self._follows_delays] if self._counts.has_delays else [self._follows_delays]
+        done, counts = 0, _Counts(is_writing=True)
         on_progress(done)
         in_flight: deque[asyncio.Task[int]] = deque()
 
@@ -396,11 +406,12 @@ class _Copy:
                 on_progress(done)
 
         try:
-            async with aclosing(self._steps(_Counts(is_writing=True))) as steps:
-                async for step in steps:
-                    await drain(in_flight_max - 1)
-                    in_flight.append(asyncio.create_task(self._write(step.pairs)))
-            await drain(0)
+            for selects in passes:
+                async with aclosing(self._steps(counts, selects)) as steps:
+                    async for step in steps:
+                        await drain(in_flight_max - 1)
+                        in_flight.append(asyncio.create_task(self._write(step.pairs)))
+                await drain(0)
         except Exception:
             # Cancelling a step would not prevent its write, but would hide it from `on_commit`.
             await asyncio.gather(*in_flight, return_exceptions=True)
@@ -502,6 +513,7 @@ class _Counts:
 
     def __init__(self, *, is_writing: bool = False) -> None:
         self.is_writing = is_writing
+        self.has_delays = False
         self.unchanged = 0
         self.skipped: set[str] = set()
         self.conflicts: list[str] = []
@@ -549,6 +561,10 @@ class _Expiries:
             for each in (*others, await self._client.lease(lease)):
                 self._deadlines[each["id"]] = now_s() + each["expires_in_ms"] / 1000
         return max(TTL_S_MIN, self._deadlines[lease] - now_s())
+
+
+def _is_delay(item: Item) -> bool:
+    return is_delay(item.key, item.value)
 
 
 def _check_names(source: str, destination: str, *, prefix: bool) -> None:

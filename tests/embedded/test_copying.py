@@ -37,7 +37,7 @@ def shared_node(tmp_path_factory):
         values_in_store=True,
         transaction_operations_max=14,
         list_items_max=7,
-        key_bytes_max=32,
+        key_bytes_max=40,
         value_bytes_max=4096,
         body_bytes_max=16384,
     ) as node:
@@ -259,13 +259,13 @@ async def test_sent_values_are_freed_without_the_garbage_collector(client: Clien
 
 async def test_bad_names_change_nothing(client: Client) -> None:
     await fill(client, MANY)
-    before = (await client.put("a/" + "z" * 30, "")).revision
+    before = (await client.put("a/" + "z" * 38, "")).revision
     for source, destination, message in [
         ("a/", "a/b/", "overlap"),
         ("a/0", "a/", "overlap"),
         ("a/", "a/", "overlap"),
         ("", "b/", "overlap"),
-        ("a/", "bb/", "longer than 32"),
+        ("a/", "bb/", "longer than 40"),
     ]:
         with pytest.raises(BadRequest, match=message):
             await client.move(source, destination, prefix=True)
@@ -373,3 +373,26 @@ async def test_a_key_is_not_taken_for_moved_under_another_lease(client: Client) 
     lease = (await client.get_item("a")).lease
     await client.move("a", "b", existing="overwrite")
     assert (await client.get_item("b")).lease == lease
+
+
+@both_sizes
+async def test_a_job_is_never_copied_before_its_delay(client: Client, count) -> None:
+    await client.queue("a").put("now")
+    for _ in range(count):
+        await client.queue("a").put("later", delay_s=3600)
+    assert (await client.copy("a/", "b/", prefix=True)).keys == 2 * count + 2
+    revisions = {item.key: item.create_revision async for item in client.list("b/")}
+    for number in range(2, count + 2):
+        assert revisions[f"b/taken/{number:012}"] <= revisions[f"b/jobs/{number:012}"]
+    assert [job.state async for job in client.queue("b").jobs()] == ["ready", *["delayed"] * count]
+
+
+@both_methods
+async def test_a_delayed_job_that_is_added_meanwhile_stays_at_the_source(client: Client, method) -> None:
+    for _ in range(8 * MANY):  # The first write begins before the last page is read.
+        await client.queue("a").put("now")
+    race(client, lambda: client.queue("a").put("later", delay_s=3600))
+    done = await getattr(client, method)("a/", "b/", prefix=True)
+    assert [job.value async for job in client.queue("b").jobs()] == [b"now"] * 8 * MANY
+    assert [job.state async for job in client.queue("a").jobs()][-1] == "delayed"
+    assert bool(done.conflicts) == (method == "move")
