@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
+from raftkv.client.claims import is_delay
 from raftkv.client.encoding import key_bytes, key_of
 from raftkv.model import DEFAULT_CONTENT_TYPE, TTL_MS_MIN
 
@@ -99,6 +100,10 @@ class Record(NamedTuple):
     @property
     def is_temporary(self) -> bool:
         return self.lease is not None or self.expires_in_ms is not None
+
+    @property
+    def is_delay(self) -> bool:
+        return is_delay(self.key, self.operation.get("value"))
 
     @property
     def plain_put(self) -> dict[str, Any] | None:

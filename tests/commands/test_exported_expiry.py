@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.commands import run_text
+from tests.cluster.commands import run_bytes, run_text
 from tests.commands.imports import SETTINGS, assert_rejected, client, export, load, shared_node, values
 
 __all__ = ["client", "shared_node"]
@@ -90,3 +90,39 @@ def test_a_temporary_key_of_another_store_becomes_permanent_only_on_request(clie
     assert_rejected(client, "--no-ttl")
     assert_rejected(client, "--no-ttl", "--force")
     assert (load("--no-ttl").returncode, values(client)["a"]) == (0, "1")
+
+
+@pytest.mark.parametrize("source", ["ndjson", "dir", "pipe"])
+@pytest.mark.parametrize("mode", [[], ["--partial"]])
+def test_a_job_is_imported_after_its_delay(client, source, mode) -> None:
+    queue = client.queue("app")
+    queue.put("now")
+    queue.put("later", delay_s=TTL_S)
+    path = export("dir" if source == "dir" else "ndjson")
+    name, stdin = ("-", path.read_bytes()) if source == "pipe" else ("in", b"")
+    assert run_bytes("kv", "import", name, "--prefix=copy/", *mode, stdin=stdin).returncode == 0
+    delay, job = (client.get_item(f"copy/{folder}/{2:012}") for folder in ("taken", "jobs"))
+    assert delay.create_revision < job.create_revision
+    assert [job.state for job in client.queue("copy").jobs()] == ["ready", "delayed"]
+
+
+def test_a_job_is_not_imported_if_its_delay_is_rejected(client) -> None:
+    client.queue("app").put("later", delay_s=TTL_S)
+    export("ndjson")
+    limits = {limit["name"]: limit["value"] for limit in client.limits()["limits"]}
+    queue = "q" * (limits["key_bytes_max"] - len(f"/jobs/{1:012}"))  # The delay's key is one byte longer.
+    done = load(f"--prefix={queue}/")
+    assert (done.returncode, list(client.list(f"{queue}/jobs/"))) == (2, [])
+
+
+def test_lines_that_are_not_exported_keep_their_order(client) -> None:
+    first, second = (f"q/jobs/{number:012}" for number in (1, 2))
+    lines = [
+        {"key": first, "value": "streamed"},
+        {"key": "marker", "value": ""},
+        {"key": second, "value": "exported", "content_type": "text/plain", "mod_revision": 5},
+        {"key": second, "op": "delete"},
+    ]
+    assert run_bytes("kv", "import", "-", stdin="\n".join(map(json.dumps, lines)).encode()).returncode == 0
+    assert [item.key for item in client.list("q/")] == [first]
+    assert client.get_item(first).mod_revision < client.get_item("marker").mod_revision

@@ -18,6 +18,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -44,7 +45,8 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
-from raftkv.client.claims import is_claim, is_delay
+from raftkv.client.batch import iterate
+from raftkv.client.claims import is_claim, is_job
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.errors import Forbidden, ValueLost
@@ -232,9 +234,13 @@ class FileImport:
                 if await self._write_atomically(client, source):
                     return
                 first = await self._check_capacity(client, source)
+            write = partial(self._write_as_batch, client, is_partial=self._options.is_partial(source))
             if first:
-                await self._write_as_batch(client, source, lambda key: key in first)
-            await self._write_as_batch(client, source, lambda key: key not in first)
+                await write(self._to_write(source, lambda key: key in first))
+            jobs: list[Record] = []
+            await write(_except_jobs(self._to_write(source, lambda key: key not in first), source, jobs))
+            if jobs:
+                await write(iterate(jobs))
 
     async def _check_capacity(self, client: Client, source: Source) -> set[str]:
         """Returns the keys to write first, which free space. Raises ClientError if the file won't fit."""
@@ -332,14 +338,14 @@ class FileImport:
             puts.append({"put": put})
         return puts
 
-    async def _write_as_batch(self, client: Client, source: Source, selects: Callable[[str], bool]) -> None:
+    async def _write_as_batch(
+        self, client: Client, records: AsyncIterator[Record], *, is_partial: bool
+    ) -> None:
         async def lines() -> AsyncIterator[tuple[Record, _BatchLine]]:
-            async for record in self._to_write(source, selects):
+            async for record in records:
                 check_interrupt()
                 if record.file is not None:
-                    await self._upload(
-                        client, record, record.file, is_partial=self._options.is_partial(source)
-                    )
+                    await self._upload(client, record, record.file, is_partial=is_partial)
                 else:
                     self._counts.in_flight += 1
                     yield record, record.operation
@@ -381,9 +387,10 @@ class FileImport:
             self._counts.written += 1
 
     def _reject_or_fail(self, record: Record, error: ClientError) -> None:
-        """Counts an error that concerns only this record. Raises ImportFailed for any other."""
+        """Counts an error that concerns only this record. Raises ImportFailed for any other. A rejected
+        delay also concerns its job, which would run early."""
         message = f"{record.location}: {describe(error)}"
-        if not isinstance(error, BadRequest | PreconditionFailed):
+        if not isinstance(error, BadRequest | PreconditionFailed) or record.is_delay:
             raise ImportFailed(message, exit_code_of(error))
         self._reject(message)
 
@@ -436,8 +443,20 @@ class FileImport:
         return record.with_type_that_fits(self._content_type_bytes_max)
 
 
+async def _except_jobs(
+    records: AsyncIterator[Record], source: Source, jobs: list[Record]
+) -> AsyncIterator[Record]:
+    """Moves the jobs into `jobs`, to be written once their delays are. NDJSON can have a delay only if it is
+    an export, so other lines keep streaming, unless they could overtake a job."""
+    async for record in records:
+        if is_job(record.key) and (jobs or not source.is_ndjson or "mod_revision" in record.operation):
+            jobs.append(record)
+        else:
+            yield record
+
+
 def _is_claim(record: Record) -> bool:
-    if is_delay(record.key, record.operation.get("value")):
+    if record.is_delay:
         return record.expires_in_ms is None  # Without its expiry, it would hold the job for ever.
     return is_claim(record.key, record.lease)
 
