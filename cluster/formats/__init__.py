@@ -8,7 +8,7 @@ formats are parsed in memory.
     records.py       what all readers and writers share
     source.py        opens a file, a pipe or a directory
     documents.py     detects the format of anything but NDJSON, and calls its reader
-    checkout.py      recognizes an incomplete Git checkout
+    checkout.py      recognizes an incomplete Git checkout, or a failed download
     streams.py       gzip, encodings and lines
     ndjson.py        raftkv's own format, with its checksum
     other_stores.py  the records of Consul and etcd

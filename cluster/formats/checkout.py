@@ -1,4 +1,4 @@
-"""Recognizes what a Git checkout has in place of its real content.
+"""Recognizes what a Git checkout or a download has in place of its real content.
 
 The files are examined directly wherever possible, because a CI job may have a copy of the checkout without
 its repository, or a container without Git.
@@ -24,6 +24,8 @@ _LFS_POINTER = re.compile(
     rb"version https://(git-lfs|hawser)\.github\.com/spec/v1\r?\n(ext-.*\n)*"
     rb"oid sha256:[0-9a-f]{64}\r?\nsize [0-9]+\s*"
 )
+# The fields of `raftkv/api/wire/problems.py`, in their order.
+_PROBLEM = re.compile(rb'\s*\{\s*"type": ?"/docs#(\w+)",.*"code": ?"\1",\s*"request_id":', re.DOTALL)
 _MARKER = re.compile(rb"^(?:(<{7,}|>{7,}) .*|(={7,})\r?|```.*)$", re.MULTILINE)
 _SUBMODULE_PATH = re.compile(rb'^[ \t]*path[ \t]*=[ \t]*"?(.*?)"?[ \t\r]*$', re.MULTILINE)
 _SUBMODULE_MODE, _LINK_MODE = b"160000", b"120000"
@@ -33,11 +35,13 @@ UNFETCHED = "is a Git submodule that was not fetched; run `git submodule update 
 
 
 def placeholder_problem(data: bytes | bytearray | mmap) -> str | None:
-    """If the whole file stands in for content that Git has not produced, says so and names the remedy."""
+    """If the whole file stands in for other content, says so and names the remedy."""
     if _LFS_POINTER.fullmatch(data):
         return "is a Git LFS pointer; run `git lfs pull`"
     if data[:10] == b"\0GITCRYPT\0":
         return "is encrypted with git-crypt; run `git-crypt unlock`"
+    if problem := _PROBLEM.match(data):
+        return f"is an error response of raftkv ({problem[1].decode()}); repeat the request with `curl -f`"
     return None
 
 

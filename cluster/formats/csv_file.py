@@ -37,6 +37,7 @@ from raftkv.client.encoding import key_bytes, key_text
 HEADER_LINES_MAX = 20  # How far down the header row may be.
 
 _EXPORT_HEADER = ["key", "value", "content_type", "encoding"]
+_LIST_HEADER = ["key", "revision", "version", "bytes", "value"]
 _KEY_COLUMNS = ("key", "name", "path", "variable", "setting", "parameter")
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 _MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
@@ -106,6 +107,10 @@ def read(text: str, report: Report, dialect: str | None) -> Iterator[Record]:
     used = [name for name in named if name in (header.key_column, *_EXPORT_HEADER)]
     if len(set(used)) < len(used):
         raise FormatError(f"the CSV header in line {header.line} has a duplicate column")
+    if named == _LIST_HEADER:
+        report(
+            Doubt("it is a table of `kv list`, which escapes values and omits TTLs; use `raftkv kv export`")
+        )
     csv.field_size_limit(DOCUMENT_BYTES_MAX)
     _check_titles(text, header, report)
     has_guards = header.is_exported if dialect is None else dialect == "spreadsheet"

@@ -40,6 +40,11 @@ def read(text: str, report: Report, requested: str | None = None) -> Iterator[Re
                     "this is either one record or a document with a key for each field; put a record on a "
                     "single line, or pass --format json for a document"
                 )
+            if requested is None and tree.keys() >= {"revision", "items", "next_cursor"}:
+                raise Ambiguous(
+                    "this is a page of GET /v1/kv; import the output of GET /v1/export instead, or pass "
+                    "--format json for a document"
+                )
             return flatten(tree)
     items: list[Tree] = []
     for document in documents:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 import secrets
 import subprocess
 import sys
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import pytest
 
@@ -343,3 +346,54 @@ def test_a_renamed_file_that_git_calls_broken_does_not_delete_the_real_value(cli
     export("dir")
     shell(f"git init; rm in/mode; {script}")
     assert_rejected(client, "'new'", "--prune")
+
+
+def response_to(client, path: str) -> str:
+    try:
+        response = urlopen(client.endpoints[0] + path)
+    except HTTPError as error:
+        response = error
+    with response:
+        return response.read().decode()
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+@pytest.mark.parametrize("options", [[], ["--format=yaml"], ["--format=properties"], ["--prune"]])
+def test_a_saved_error_is_not_imported(client, options, indent) -> None:
+    Path("in").write_text(json.dumps(json.loads(response_to(client, "/v1/kv/missing")), indent=indent))
+    assert_rejected(client, "is an error response", *options)
+
+
+def test_a_saved_error_in_a_directory_is_imported_only_if_it_was_a_value(client) -> None:
+    error = response_to(client, "/v1/export?unknown=1")
+    Path("in").mkdir()
+    Path("in/mode").write_text(error)
+    assert_rejected(client, "is an error response")
+    assert (load("--force").returncode, values(client)["mode"]) == (0, error)
+    assert run_text("kv", "import", str(export("dir", "out")), "--prefix=copy/").returncode == 0
+
+
+def test_a_page_of_the_http_api_is_not_taken_for_a_document(client) -> None:
+    Path("in").write_text(response_to(client, "/v1/kv?prefix=app/"))
+    assert_rejected(client, "/v1/export")
+    assert load("--format=json").returncode == 0
+
+
+def test_the_table_of_a_list_is_not_imported(client) -> None:
+    Path("in").write_text(run_text("kv", "list", "app/").stdout)
+    assert_rejected(client, "raftkv kv export")
+    assert load("--force").returncode == 0
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"type": "/docs#intro", "title": "Introduction", "status": 404, "code": "intro"}',
+        '{"type": "about:blank", "title": "Gone", "status": 410, "code": "gone", "request_id": "1"}',
+        '{"revision": 3, "items": ["a"]}',
+        "key\trevision\tversion\tvalue\na\t1\t1\tb\n",
+    ],
+)
+def test_input_that_only_resembles_the_output_of_raftkv_is_imported(client, text) -> None:
+    Path("in").write_text(text)
+    assert load().returncode == 0
