@@ -148,8 +148,7 @@ class Parser:
             )
         convert = other_stores.etcd_record if self._store == "etcd" else other_stores.consul_record
         record = convert(document, location)
-        if record.lease and not is_claim(record.key, record.lease):
-            self._report(UnknownExpiry(f"{location} has a lease or a session, but not its remaining time"))
+        self._report_lease(record, "a lease or a session, but not its remaining time")
         return record
 
     def finish(self) -> None:
@@ -171,10 +170,19 @@ class Parser:
         # Only the records of an export have `mod_revision`.
         if "mod_revision" not in document:
             return Record(location, document)
+        # A listing has null here. An export of 0.11.0 or earlier lacks the field.
+        is_listed = document.get("expires_in_ms", 0) is None
         expires_in_ms = document.pop("expires_in_ms", None)
         if not isinstance(expires_in_ms, int | None):
             raise FormatError(f'{location} has an "expires_in_ms" that is not an integer')
-        return Record(location, document, lease=document.get("lease"), expires_in_ms=expires_in_ms)
+        record = Record(location, document, lease=document.get("lease"), expires_in_ms=expires_in_ms)
+        if is_listed:
+            self._report_lease(record, "a TTL or a lease, but only `raftkv kv export` records its time")
+        return record
+
+    def _report_lease(self, record: Record, what: str) -> None:
+        if record.lease and (record.is_delay or not is_claim(record.key, record.lease)):
+            self._report(UnknownExpiry(f"{record.location} has {what}"))
 
     def _verify(self, end: dict[str, Any], location: str) -> None:
         """Checks the records since the previous end line against this one. Raises Damaged."""
