@@ -28,6 +28,6 @@ def is_delay(key: str, value: bytes | str | None) -> bool:
     return value in (b"backoff", "backoff") and _QUEUE_CLAIM.search(key) is not None
 
 
-def is_job(key: str) -> bool:
+def is_job_key(key: str) -> bool:
     """A job sorts before its delay, but must be written after it, or a waiting worker would take it early."""
     return _JOB.search(key) is not None

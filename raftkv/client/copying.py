@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, TypeAlias, get_args
 
-from raftkv.client.claims import is_claim, is_delay, is_job
+from raftkv.client.claims import is_claim, is_delay, is_job_key
 from raftkv.client.coordination import Coordination
 from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after, transaction
 from raftkv.client.durations import seconds_text
@@ -256,7 +256,7 @@ class _Copy:
 
     def _follows_delays(self, item: Item) -> bool:
         """Leaves out a job that was added after the copy began, whose delay may have been missed."""
-        is_new_job = self._prefix and item.create_revision > self._start_revision and is_job(item.key)
+        is_new_job = self._prefix and item.create_revision > self._start_revision and is_job_key(item.key)
         return not (is_new_job or _is_delay(item))
 
     def _result(self, keys: int, *, atomic: bool) -> Copied:

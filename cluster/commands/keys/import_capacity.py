@@ -12,7 +12,7 @@ from typing import Any
 from cluster.commands.keys.import_dry_run import content_of
 from cluster.formats.records import Record
 from raftkv.client import ClientError
-from raftkv.client.claims import is_job
+from raftkv.client.claims import is_job_key
 from raftkv.client.headroom import Headroom, Size
 
 
@@ -47,7 +47,7 @@ class CapacityCheck:
         """Returns the keys whose records only free space. Raises ClientError if a batch would not fit even if
         it began with them. Call it only once, after all other methods, because it uses up the headroom."""
         growing = {key for key, growth in self._growths if growth.needs_space}
-        first = {key for key, growth in self._growths if any(growth) and not is_job(key)} - growing
+        first = {key for key, growth in self._growths if any(growth) and not is_job_key(key)} - growing
         for key, growth in sorted(self._growths, key=lambda write: write[0] not in first):
             self._headroom.charge(key, growth)
         if (error := self._headroom.shortage()) is not None:

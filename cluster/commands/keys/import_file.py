@@ -46,7 +46,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.batch import iterate
-from raftkv.client.claims import is_claim, is_job
+from raftkv.client.claims import is_claim, is_job_key
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.errors import Forbidden, ValueLost
@@ -449,7 +449,7 @@ async def _except_jobs(
     """Moves the jobs into `jobs`, to be written once their delays are. NDJSON can have a delay only if it is
     an export, so other lines keep streaming, unless they could overtake a job."""
     async for record in records:
-        if is_job(record.key) and (jobs or not source.is_ndjson or "mod_revision" in record.operation):
+        if is_job_key(record.key) and (jobs or not source.is_ndjson or "mod_revision" in record.operation):
             jobs.append(record)
         else:
             yield record
