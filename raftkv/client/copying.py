@@ -114,10 +114,8 @@ class Copying(Reads, Transactions, Writes, Coordination):
         `on_commit(revision)` is called for each acknowledged write. To undo the call, pass these revisions to
         `raftkv kv revert --undo`.
         """
-        job = _Copy(
-            self, source, destination, prefix=prefix, existing=existing, moves=False, on_commit=on_commit
-        )
-        return await job.run(dry_run, on_check or _ignore, on_progress or _ignore)
+        job = _Copy(self, source, destination, existing, on_check, on_commit, prefix=prefix, moves=False)
+        return await job.run(dry_run, on_progress or _ignore)
 
     async def move(
         self,
@@ -141,10 +139,8 @@ class Copying(Reads, Transactions, Writes, Coordination):
         A moved key keeps its lease or TTL. Each key is moved atomically, except that a large value is first
         copied and then deleted. Raises LockHeld if the source includes a lock that is currently held.
         """
-        job = _Copy(
-            self, source, destination, prefix=prefix, existing=existing, moves=True, on_commit=on_commit
-        )
-        return await job.run(dry_run, on_check or _ignore, on_progress or _ignore)
+        job = _Copy(self, source, destination, existing, on_check, on_commit, prefix=prefix, moves=True)
+        return await job.run(dry_run, on_progress or _ignore)
 
 
 class _Copy:
@@ -155,11 +151,12 @@ class _Copy:
         client: Copying,
         source: str,
         destination: str,
+        existing: Existing,
+        on_check: Callable[[str, str, bool], None] | None,
+        on_commit: Callable[[int], None] | None,
         *,
         prefix: bool,
-        existing: Existing,
         moves: bool,
-        on_commit: Callable[[int], None] | None,
     ) -> None:
         if existing not in get_args(Existing):
             raise ValueError(f'existing must be "fail", "overwrite" or "skip", not {existing!r}')
@@ -170,25 +167,22 @@ class _Copy:
         self._prefix = prefix
         self._existing = existing
         self._moves = moves
+        self._on_check = on_check or _ignore
         self._on_commit = on_commit or _ignore
         self._pair = partial(Pair, moves=moves, overwrites=existing == "overwrite")
         self._expiries = _Expiries(client)
         self._limits: dict[str, int] = {}
         self._start_revision = 0  # A destination with a higher revision was written concurrently.
+        self._revision = 0  # It includes all writes so far.
         self._counts = _Counts()
 
-    async def run(
-        self,
-        dry_run: bool,
-        on_check: Callable[[str, str, bool], None],
-        on_progress: Callable[[int, int], None],
-    ) -> Copied:
+    async def run(self, dry_run: bool, on_progress: Callable[[int, int], None]) -> Copied:
         limits = (await requests_of(self._client).read("/v1/limits")).json()["limits"]
         self._limits = {limit["name"]: limit["value"] for limit in limits}
         for _ in range(ATTEMPTS_MAX):
             headroom = await Headroom.read(self._client)
             revision = await self._check_permissions()
-            self._start_revision = self._start_revision or revision
+            self._start_revision, self._revision = self._start_revision or revision, revision
             try:
                 step = await self._as_single_step(revision)
             except Compacted:
@@ -196,8 +190,8 @@ class _Copy:
                 # compacted.
                 step = None
             if step is None:
-                return await self._run_in_steps(headroom, dry_run, on_check, on_progress)
-            await self._check(step, headroom, on_check)
+                return await self._run_in_steps(headroom, dry_run, on_progress)
+            await self._check(step, headroom)
             if (shortage := headroom.shortage()) is not None:
                 raise shortage
             # An atomic move must not leave behind a key that was created in the meantime.
@@ -222,16 +216,12 @@ class _Copy:
         return step
 
     async def _run_in_steps(
-        self,
-        headroom: Headroom,
-        dry_run: bool,
-        on_check: Callable[[str, str, bool], None],
-        on_progress: Callable[[int, int], None],
+        self, headroom: Headroom, dry_run: bool, on_progress: Callable[[int, int], None]
     ) -> Copied:
         total, in_flight_max = 0, STEPS_IN_FLIGHT
         async with aclosing(self._steps(_Counts())) as steps:
             async for step in steps:
-                await self._check(step, headroom, on_check)
+                await self._check(step, headroom)
                 total += len(step.pairs)
                 if step.is_upload or (headroom.is_limited and any(pair.existing for pair in step.pairs)):
                     in_flight_max = 1  # A step may need the space that an earlier one frees.
@@ -261,9 +251,8 @@ class _Copy:
 
     def _result(self, keys: int, *, atomic: bool) -> Copied:
         counts = self._counts
-        revision = max(counts.revision, self._start_revision)
         conflicts = tuple(sorted(set(counts.conflicts), key=key_bytes))
-        return Copied(keys, counts.unchanged, len(counts.skipped), conflicts, atomic, revision)
+        return Copied(keys, counts.unchanged, len(counts.skipped), conflicts, atomic, self._revision)
 
     async def _check_permissions(self) -> int:
         """Checks write permissions, and returns the current revision. Read permissions are checked when the
@@ -282,9 +271,7 @@ class _Copy:
     def _selector(self, name: str) -> Json:
         return {"prefix" if self._prefix else "key": name}
 
-    async def _check(
-        self, step: Step, headroom: Headroom, on_check: Callable[[str, str, bool], None]
-    ) -> None:
+    async def _check(self, step: Step, headroom: Headroom) -> None:
         if headroom.is_limited:
             for growths in step.growths():
                 headroom.charge_transaction(growths)
@@ -292,7 +279,7 @@ class _Copy:
         if self._moves and (leases := {pair.source.lease for pair in step.pairs} - {None}):
             await self._authorize([{"touch": {"key": self._source, "lease": lease}} for lease in leases])
         for pair in step.pairs:
-            on_check(pair.source.key, pair.destination, pair.existing is not None and not pair.is_copied)
+            self._on_check(pair.source.key, pair.destination, bool(pair.existing) and not pair.is_copied)
 
     async def _steps(self, counts: _Counts, selects: _Filter = lambda item: True) -> AsyncGenerator[Step]:
         maxima = self._limits["transaction_operations_max"], min(STEP_BYTES, self._limits["body_bytes_max"])
@@ -458,7 +445,7 @@ class _Copy:
 
     async def _transact(self, compare: Sequence[Json], operations: Sequence[Json]) -> bool:
         result = await self._client.txn(compare, operations)
-        self._counts.record_revision(result.revision)
+        self._revision = max(self._revision, result.revision)
         if result.succeeded:
             self._on_commit(result.revision)
         return result.succeeded
@@ -493,7 +480,7 @@ class _Copy:
                 )
         except (NotFound, PreconditionFailed):
             return None
-        self._counts.record_revision(written.revision)
+        self._revision = max(self._revision, written.revision)
         self._on_commit(written.revision)
         return written.revision
 
@@ -517,10 +504,6 @@ class _Counts:
         self.unchanged = 0
         self.skipped: set[str] = set()
         self.conflicts: list[str] = []
-        self.revision = 0
-
-    def record_revision(self, revision: int) -> None:
-        self.revision = max(self.revision, revision)
 
 
 class _Destinations:
