@@ -7,7 +7,6 @@ expiries. Neither an export nor an import ever leaves the directory.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import mmap
 import os
@@ -35,6 +34,7 @@ from cluster.formats.records import (
     Record,
     Report,
     SuspectValue,
+    file_digest,
     put,
 )
 from raftkv.client.encoding import key_bytes, key_text
@@ -88,7 +88,7 @@ def read(root: Path, report: Report) -> Iterator[Record]:
         name, path = key_text(os.fsencode(relative)), os.path.join(root, relative)
         original = manifests.original(name)
         other = names.setdefault(original.key, name)
-        if other != name and _digest(root / os.fsdecode(key_bytes(other))) != _digest(path):
+        if other != name and file_digest(root / os.fsdecode(key_bytes(other))) != file_digest(path):
             raise FormatError(
                 f"the files {other!r} and {name!r} are both the key {original.key!r}; remove one"
             )
@@ -101,7 +101,7 @@ def read(root: Path, report: Report) -> Iterator[Record]:
             else:
                 record = put(location, original.key, file.read(), original.content_type)
                 problem = _problem(record.operation["value"])
-        if problem and _digest(path) != original.sha256:
+        if problem and file_digest(path) != original.sha256:
             report(SuspectValue(f"{location} {problem}", original.key))
         yield record._replace(expires_in_ms=original.expires_in_ms)
 
@@ -119,11 +119,6 @@ def _file_problem(path: Path) -> str | None:
     ):
         return _problem(data)
     return None
-
-
-def _digest(path: Path | str) -> str:
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _read_manifest(root: Path, name: str) -> dict[str, _Original]:
@@ -194,7 +189,7 @@ def write(entries: Sequence[Entry], root: Path) -> None:
                 else:
                     entry.copy_to(file)
             problem = _problem(entry.value) if entry.copy_to is None else _file_problem(path)
-            digest = _digest(path) if problem else ""
+            digest = file_digest(path) if problem else ""
             original = _Original(entry.key, entry.content_type, digest, entry.expires_in_ms)
             if original != _Original(name):
                 manifest[name] = msgspec.to_builtins(original)

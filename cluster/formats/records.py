@@ -4,6 +4,7 @@ write. For `kv export`, its writer consumes an `Entry` for each key."""
 from __future__ import annotations
 
 import base64
+import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -205,6 +206,11 @@ def decode_base64(text: object, location: str) -> bytes:
     except ValueError:
         pass
     raise FormatError(f"{location} is not valid base64")
+
+
+def file_digest(path: Path | str) -> str:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def as_text(value: bytes) -> str | None:

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 import click
 
 from cluster.commands.arguments import Number
-from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.connection import connection_options
 from cluster.commands.keys.import_checks import ImportOptions
 from cluster.commands.keys.import_file import FileImport
 from cluster.commands.keys.import_prune import import_and_prune
@@ -23,7 +23,6 @@ from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import suggesting_undo
 from cluster.commands.output import no_trunc_option, output_option
 from cluster.formats import CSV_DIALECTS, ENV_DIALECTS, IMPORT_FORMATS
-from raftkv.client import Client
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +203,6 @@ def _import_file(file: str, args: _Arguments) -> None:
         endpoints=args.endpoints,
         timeout_s=args.timeout_s,
     )
-    connect = partial(Client, args.endpoints, timeout_s=args.timeout_s, **client_settings())
     name = "stdin" if file == "-" else file
     with _opened(file) as source, suggesting_undo(args.endpoints, request.selections) as undo:
         reader = partial(
@@ -213,7 +211,7 @@ def _import_file(file: str, args: _Arguments) -> None:
         if args.prune:
             status = import_and_prune(name, reader, request, options, undo)
         else:
-            job = FileImport(name, reader, connect, options, undo)
+            job = FileImport(name, reader, request.connect, options, undo)
             status = job.dry_run() if args.dry_run else job.run()
         if status:
             sys.exit(status)

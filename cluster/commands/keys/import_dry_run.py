@@ -11,7 +11,7 @@ import click
 
 from cluster.backups.comparison import Difference
 from cluster.commands.output import PREVIEW_CHARACTERS, print_json_lines, print_table, value_cell
-from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64
+from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64, file_digest
 from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes, key_text
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item
 
@@ -143,12 +143,8 @@ def _value(data: bytes, content_type: str) -> _Value:
 
 def _new_value(record: Record) -> _Value:
     """Raises FormatError."""
-    operation = record.operation
     if record.file is not None:
-        with record.file.open("rb") as file:
-            return _Value.of_digest(
-                hashlib.file_digest(file, "sha256").hexdigest(), operation["content_type"]
-            )
+        return _Value.of_digest(file_digest(record.file), record.operation["content_type"])
     return _value(*content_of(record))
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import hashlib
 import re
 import sys
 import time
@@ -40,7 +39,7 @@ from cluster.commands.keys.writing import (
 )
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, ProgressCounter
-from cluster.formats.records import Damaged, FormatError, Record, Report
+from cluster.formats.records import Damaged, FormatError, Record, Report, file_digest
 from raftkv.api.wire.headers import media_type
 from raftkv.client import ClientError, StreamCut
 from raftkv.client.claims import is_delay
@@ -295,9 +294,8 @@ def _normalized(key: str) -> str:
 def _item_of(key: str, record: Record) -> Item:
     (value, content_type), reference = content_of(record), None
     if record.file is not None:
-        with record.file.open("rb") as file:
-            digest = hashlib.file_digest(file, "sha256").digest()
-            reference = Reference(object=0, offset=0, length=file.tell(), digest=digest, large=True)
+        length, digest = record.file.stat().st_size, bytes.fromhex(file_digest(record.file))
+        reference = Reference(object=0, offset=0, length=length, digest=digest, large=True)
     return Item(
         key=key_bytes(key),
         value=value,
