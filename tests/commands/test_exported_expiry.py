@@ -106,6 +106,16 @@ def test_a_job_is_imported_after_its_delay(client, source, mode) -> None:
     assert [job.state for job in client.queue("copy").jobs()] == ["ready", "delayed"]
 
 
+def test_a_job_that_frees_space_follows_its_delay_too(client) -> None:
+    client.queue("app").put("x" * 1500, delay_s=TTL_S)
+    client.queue("tight").put("x" * 2000)
+    export("ndjson")
+    client.set_prefix_quota("tight/", bytes_max=2500)
+    assert load("--prefix=tight/", "--no-partial").returncode == 0
+    delay, job = (client.get_item(f"tight/{folder}/{1:012}") for folder in ("taken", "jobs"))
+    assert delay.mod_revision < job.mod_revision
+
+
 def test_a_job_is_not_imported_if_its_delay_is_rejected(client) -> None:
     client.queue("app").put("later", delay_s=TTL_S)
     export("ndjson")
