@@ -1,4 +1,4 @@
-"""Chooses the node to copy a snapshot from, and says what such a copy may lack.
+"""Chooses the node to copy a snapshot from or to compare a backup with, and says what a copy may lack.
 
 A snapshot is dated by when it was taken. Only a node in contact with a majority has every write up to then.
 """
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftkv.client import ClientError, SyncClient, Unavailable
+from raftkv.client import ClientError, SyncClient
 from raftkv.raft.core.quorum import majority
 
 NODE_S: Final = 5.0  # The timeout for each node. It is long enough for an election.
@@ -19,6 +19,7 @@ HEALTHY_LEADER_S: Final = 1.0  # A leader without an alarm is asked only because
 class ChosenNode(NamedTuple):
     url: str
     warning: str  # This is empty if the node has every write that was acknowledged before it was chosen.
+    status: Mapping[str, Any]
 
 
 def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
@@ -33,19 +34,12 @@ def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
             if found["cluster_id"] == status["cluster_id"]:
                 statuses[url] = found
                 client.check_ready(url, timeout_s=NODE_S)
-                return ChosenNode(url, warning="")
+                # Only now does it have every acknowledged write. A load balancer may choose another node.
+                if (found := client.status(url, timeout_s=NODE_S))["ready"]:
+                    return ChosenNode(url, "", found)
     url = max(statuses, key=lambda each: statuses[each]["applied_index"])
-    # Its data has aged while the others were tried, so it is asked again.
-    return ChosenNode(url, describe_staleness(client.status(url)))
-
-
-def confirm_revision(client: SyncClient) -> tuple[int, str]:
-    """Returns the revision that a current copy has, or 0 and why no copy is known to be current. A status
-    can't tell, because a partitioned node may report it, and another one may send the copy."""
-    try:
-        return client.revision(), ""
-    except Unavailable as error:
-        return 0, f"no quorum could confirm that it is current: {error}"
+    found = client.status(url)  # Its data has aged while the others were tried.
+    return ChosenNode(url, describe_staleness(found), found)
 
 
 def describe_suspension(client: SyncClient, status: Mapping[str, Any]) -> str:

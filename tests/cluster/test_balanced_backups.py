@@ -103,6 +103,6 @@ def test_a_snapshot_of_a_lagging_node_never_counts_as_current(monkeypatch, revis
     monkeypatch.setattr(backup, "_take_snapshot", lambda *_, **__: next(snapshots))
     client = SimpleNamespace(revision=lambda: 9)
 
-    name, warning = backup._take_local_snapshot(client, ChosenNode("proxy", warning=""))
+    name, warning = backup._take_local_snapshot(client, ChosenNode("proxy", "", {}))
 
     assert (name, "had reached 9" in warning) == (str(revisions[-1]), is_stale)

@@ -262,8 +262,12 @@ def staleness_of(timeline: Timeline) -> str:
     return "" if download is None else download.warning
 
 
-def save_download(store: BackupStore, upload: Upload, download: Download, warning: str) -> None:
-    """If the snapshot was downloaded before, what that download knew of revocations still counts."""
+def save_download(
+    store: BackupStore, upload: Upload, download: Download, warning: str, *, is_named: bool = False
+) -> None:
+    """If the snapshot was downloaded before, what that download knew of revocations still counts. So does its
+    warning if the snapshot `is_named`, because only a download of the latest state compares it anew."""
     before, version = store.load(upload.download_object, _DownloadRecord)
+    warning = before.warning if before and is_named else warning
     tables = _latest_in_each_history((*(before.tables if before else ()), download))
     store.save(upload.download_object, _DownloadRecord(tables, warning), version)

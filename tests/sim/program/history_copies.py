@@ -27,6 +27,7 @@ import msgspec
 
 from cluster.backups import latest
 from cluster.commands.backups import download, snapshot_sources
+from cluster.commands.backups.store_options import exit_on_raftkv_error
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading import survey, timeline, tokens
@@ -168,7 +169,7 @@ class Copies:
         self, source: snapshot_sources.Snapshots, name: str, staleness: str | None
     ) -> tuple[str, bool]:
         """Returns the ID of the copy, or "" if there is none, and whether the command has succeeded."""
-        with self._command() as output, contextlib.suppress(SystemExit):
+        with self._command() as output, contextlib.suppress(SystemExit), exit_on_raftkv_error():
             download.copy_snapshot(source, name, self._path, "table", staleness)
             return output.getvalue().partition(":")[0], True
         return output.getvalue().partition(":")[0], False

@@ -16,7 +16,8 @@ def status_of(*silences_ms: int | None, **fields: object) -> dict:
         {"name": f"n{number}", "role": "follower", "last_contact_ms": silence_ms}
         for number, silence_ms in enumerate((None, *silences_ms), 1)
     ]
-    return {"name": "n1", "cluster_id": CLUSTER, "applied_index": 1, "ready": False, "peers": peers, **fields}
+    status = {"name": "n1", "cluster_id": CLUSTER, "applied_index": 1, "revision": 1, "ready": False}
+    return {**status, "peers": peers, **fields}
 
 
 def member(otherwise=None, **fields: object):
@@ -25,10 +26,6 @@ def member(otherwise=None, **fields: object):
     def respond(request):
         if request.target.startswith("/readyz"):
             return Reply(200) if status["ready"] else problem(503, "not_ready")
-        if request.target.startswith("/v1/kv?") and not status["ready"]:
-            return problem(503, "no_leader")
-        if request.target.startswith("/v1/kv?") and "revision" in fields:
-            return Reply(200, json.dumps({"revision": status["revision"]}).encode())
         return (
             Reply(200, json.dumps(status).encode()) if request.target == "/v1/status" else otherwise(request)
         )

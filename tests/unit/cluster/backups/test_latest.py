@@ -265,7 +265,7 @@ def test_a_local_clusters_store_is_opened_with_its_saved_variables(source: Sourc
     monkeypatch.setattr(restore, "open_bucket", lambda _, env, *__: buckets[env.get("RAFTKV_CEPH_USER")])
     status = {"archive": {"store": source.store.url}, "peers": [{"name": "n1", "client_url": "http://n1"}]}
 
-    with node(member(lambda _: Reply(200, b'{"snapshots": []}'), **status)) as fake:
+    with node(member(lambda _: Reply(200, b'{"snapshots": []}'), ready=True, **status)) as fake:
         assert run_against(fake, "backup", "verify").stdout.startswith("log: sound: ")
 
 
@@ -495,6 +495,7 @@ def test_verify_fails_if_writes_could_not_be_archived(source, log_state, later_w
         archive={"store": source.store.url},
         log_archive=log_state and {"state": log_state},
         revision=entry["revision"] + later_writes,
+        ready=True,
     )
 
     with node(respond) as fake:
@@ -512,7 +513,8 @@ def test_verify_fails_if_writes_could_not_be_archived(source, log_state, later_w
 def test_a_backup_of_another_history_fails_verify(source, asked: str, has_diverged: bool) -> None:
     entry = describe_snapshot(source.publish(12))
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
-    archive, common = {"store": source.store.url}, {"leader": "n1", "revision": entry["revision"]}
+    archive = {"store": source.store.url}
+    common = {"leader": "n1", "revision": entry["revision"], "ready": True}
     is_hidden = "proxy" in asked
 
     with node(
@@ -531,6 +533,24 @@ def test_a_backup_of_another_history_fails_verify(source, asked: str, has_diverg
 
     assert (default.exit_code, "history" in default.stderr) == (int(has_diverged), has_diverged)
     assert (lenient.exit_code, "history" in lenient.stderr) == (0, has_diverged)
+
+
+@pytest.mark.parametrize("command", ["verify", "download latest copy"])
+@pytest.mark.parametrize(
+    ("majority", "shortfall"), [("healthy", ""), ("diverged", "another history"), ("lost", "no quorum")]
+)
+def test_a_partitioned_node_does_not_vouch_for_the_store(
+    source, tmp_path, monkeypatch, command: str, majority: str, shortfall: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    snapshot = source.publish(12)
+    files, archive = serving(tmp_path / "local", snapshot), {"store": source.store.url}
+    leader = member(files, ready=majority != "lost", archive=archive | {"diverged": majority == "diverged"})
+
+    with node(member(files, archive=archive)) as partitioned, node(leader) as other:
+        result = run("backup", *command.split(), "--endpoints", f"{partitioned.url},{other.url}")
+
+    assert (result.exit_code, shortfall in result.stderr) == (int(bool(shortfall)), True), result.stderr
 
 
 @pytest.mark.parametrize(("available_mib", "is_parallel"), [(300, True), (200, False)])

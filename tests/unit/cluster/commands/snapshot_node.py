@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
+from raftkv.api.rest.schemas.snapshots import describe_snapshot
 from raftkv.storage.snapshot.codec import Manifest
 from tests.unit.cluster.statuses import single_node_status
 from tests.unit.fake_node import Reply, Request, Word, problem
@@ -16,12 +17,12 @@ def serving(local: Path, snapshot: Manifest) -> Callable[[Request], Word]:
 
     def respond(request: Request) -> Word:
         if request.target == "/v1/status":
-            return Reply(200, json.dumps(single_node_status()).encode())
-        if request.target.startswith("/v1/kv?"):
-            return Reply(200, json.dumps({"revision": snapshot.revision}).encode())
+            return Reply(200, json.dumps(single_node_status(revision=snapshot.revision)).encode())
+        if request.target.startswith("/readyz"):
+            return Reply(200)
         match request.target.removesuffix("?local=true").removeprefix("/v1/snapshots").split("/")[1:]:
             case []:
-                return Reply(200, json.dumps({"snapshots": [{"id": snapshot.id}]}).encode())
+                return Reply(200, json.dumps({"snapshots": [describe_snapshot(snapshot)]}).encode())
             case [snapshot.id, "manifest"]:
                 return Reply(200, (local / f"{snapshot.id}.manifest").read_bytes())
             case [snapshot.id, "chunks", number]:
