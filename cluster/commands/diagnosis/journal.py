@@ -9,6 +9,7 @@ import dataclasses
 import json
 import sys
 from collections.abc import Iterator
+from itertools import groupby
 from pathlib import Path
 
 import click
@@ -17,9 +18,7 @@ from cluster.commands.backups.store_options import backup_key_option, backup_key
 from cluster.commands.output import output_option
 from raftkv.errors import ConfigError
 from raftkv.storage.encryption import DiskKeys
-from raftkv.storage.journal.inspect import FrameReport, Inspection, RecordReport, SegmentReport, inspect
-
-_RecordFields = dict[str, int | str | None]
+from raftkv.storage.journal.inspect import Inspection, RecordReport, SegmentReport, inspect
 
 _DIRECTORY = click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
 
@@ -51,7 +50,7 @@ def inspect_command(directory: Path, output: str) -> None:
     """
     inspection = _inspect(directory)
     if output == "json":
-        click.echo(json.dumps(_as_json(inspection)))
+        click.echo(json.dumps(dataclasses.asdict(inspection)))
         return
     for line in _lines(inspection):
         click.echo(line)
@@ -70,7 +69,7 @@ def verify_command(directory: Path, output: str) -> None:
     """
     inspection = _inspect(directory)
     if output == "json":
-        summary = _as_json(inspection)
+        summary = dataclasses.asdict(inspection)
         del summary["segments"]
         click.echo(json.dumps(summary))
     else:
@@ -94,20 +93,6 @@ def _inspect(directory: Path) -> Inspection:
 def _node_can_start(inspection: Inspection) -> bool:
     """A journal is torn if a crash interrupted its last write. A node discards that write at startup."""
     return inspection.verdict in ("whole", "torn")
-
-
-def _as_json(inspection: Inspection) -> dict[str, object]:
-    document: dict[str, object] = dataclasses.asdict(inspection)
-    document["segments"] = [
-        {**dataclasses.asdict(segment), "frames": [_frame_json(frame) for frame in segment.frames]}
-        for segment in inspection.segments
-    ]
-    return document
-
-
-def _frame_json(frame: FrameReport) -> dict[str, object]:
-    records = [{"kind": record.kind, **dict(record.fields)} for record in frame.records]
-    return {"sequence": frame.sequence, "offset": frame.offset, "bytes": frame.bytes, "records": records}
 
 
 def _lines(inspection: Inspection) -> Iterator[str]:
@@ -150,20 +135,12 @@ def _segment_line(segment: SegmentReport) -> str:
 
 def _describe_records(records: tuple[RecordReport, ...]) -> Iterator[str]:
     """Yields one line per record, merging consecutive entries of the same term."""
-    run: list[_RecordFields] = []
-    for record in records:
-        fields = dict(record.fields)
-        if run and (record.kind != "entry" or fields["term"] != run[0]["term"]):
-            yield _describe_run(run)
-            run = []
-        if record.kind == "entry":
-            run.append(fields)
+    for (kind, term), group in groupby(records, key=lambda record: (record["kind"], record.get("term"))):
+        run = list(group)
+        if kind == "entry":
+            size = sum(int(record["bytes"] or 0) for record in run)
+            yield f"entries {run[0]['index']}..{run[-1]['index']} term={term} bytes={size}"
         else:
-            yield " ".join([record.kind, *(f"{name}={value}" for name, value in fields.items())])
-    if run:
-        yield _describe_run(run)
-
-
-def _describe_run(run: list[_RecordFields]) -> str:
-    size = sum(int(fields["bytes"] or 0) for fields in run)
-    return f"entries {run[0]['index']}..{run[-1]['index']} term={run[0]['term']} bytes={size}"
+            for record in run:
+                fields = (f"{name}={value}" for name, value in record.items() if name != "kind")
+                yield f"{kind} {' '.join(fields)}"

@@ -28,14 +28,8 @@ from raftkv.storage.journal.scan import FrameFound
 from raftkv.storage.journal.segment_header import SegmentHeader, parse_name
 
 Verdict = Literal["whole", "torn", "damaged", "absent"]
-
-
-@dataclass(frozen=True, slots=True)
-class RecordReport:
-    """A record's `kind` and its fields. A payload is replaced by its size, in the field `bytes`."""
-
-    kind: str
-    fields: tuple[tuple[str, int | str | None], ...]
+# A record's `kind` and its fields. A payload is replaced by its size, in the field `bytes`.
+RecordReport = dict[str, int | str | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,34 +112,27 @@ def inspect(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Inspection:
 
 def describe(record: Record) -> RecordReport:
     match record:
-        case Entry(index, term, payload):
-            return _report("entry", index=index, term=term, bytes=len(payload))
-        case Compact(index, term, payload):
-            return _report("compact", index=index, term=term, bytes=len(payload))
-        case Reset(index, term, payload):
-            return _report("reset", index=index, term=term, bytes=len(payload))
+        case Entry(index, term, payload) | Compact(index, term, payload) | Reset(index, term, payload):
+            kind = type(record).__name__.lower()
+            return {"kind": kind, "index": index, "term": term, "bytes": len(payload)}
         case HardState(term, voted_for):
-            return _report("hard_state", term=term, voted_for=voted_for)
+            return {"kind": "hard_state", "term": term, "voted_for": voted_for}
         case Truncate(index):
-            return _report("truncate", index=index)
+            return {"kind": "truncate", "index": index}
         case CommitHint(index):
-            return _report("commit", index=index)
+            return {"kind": "commit", "index": index}
         case Carry(term, voted_for, commit_index, next_index, base):
             payload, base_index, base_term = base or (b"", 0, 0)
-            return _report(
-                "carry",
-                term=term,
-                voted_for=voted_for,
-                commit_index=commit_index,
-                next_index=next_index,
-                base_index=base_index,
-                base_term=base_term,
-                bytes=len(payload),
-            )
-
-
-def _report(kind: str, **fields: int | str | None) -> RecordReport:
-    return RecordReport(kind, tuple(fields.items()))
+            return {
+                "kind": "carry",
+                "term": term,
+                "voted_for": voted_for,
+                "commit_index": commit_index,
+                "next_index": next_index,
+                "base_index": base_index,
+                "base_term": base_term,
+                "bytes": len(payload),
+            }
 
 
 def _summarize(inspection: Inspection, recovered: Recovered) -> None:

@@ -106,4 +106,7 @@ def test_this_release_writes_version_1() -> None:
 def test_this_release_reads_version_1() -> None:
     inspection = dataclasses.asdict(inspect(GOLDEN))
     del inspection["directory"]
-    assert json.loads(json.dumps(inspection)) == json.loads((GOLDEN / "inspection.json").read_text())
+    recorded = json.loads((GOLDEN / "inspection.json").read_text())
+    for frame in (frame for segment in recorded["segments"] for frame in segment["frames"]):
+        frame["records"] = [{"kind": each["kind"], **dict(each["fields"])} for each in frame["records"]]
+    assert json.loads(json.dumps(inspection)) == recorded

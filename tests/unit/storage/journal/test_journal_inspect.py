@@ -35,7 +35,7 @@ def test_a_record_is_shown_with_all_its_fields_but_only_the_size_of_its_payload(
         fields["payload"], fields["base_index"], fields["base_term"] = fields.pop("base") or (b"", 0, 0)
     if "payload" in fields:
         fields["bytes"] = len(fields.pop("payload"))
-    assert (describe(record).kind, dict(describe(record).fields)) == (kind, fields)
+    assert describe(record) == {"kind": kind, **fields}
 
 
 @pytest.mark.parametrize("keys", [NOT_ENCRYPTED, DiskKeys((b"k" * 32,), encrypts=True)], ids=["plain", "key"])
