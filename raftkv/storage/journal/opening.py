@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
 
 from raftkv.errors import DiskFull
 from raftkv.storage.encryption import DiskKeys
@@ -30,36 +29,11 @@ from raftkv.storage.journal.record import (
 )
 from raftkv.storage.journal.recovery import Recovered, recover
 from raftkv.storage.journal.replay import Overflow
-from raftkv.storage.journal.scan import TornTail
 from raftkv.storage.journal.segment_header import JOURNAL_ID_BYTES, UNFINISHED_SUFFIX
 from raftkv.storage.journal.segments import NO_ENTRIES
 from raftkv.storage.journal.writer import Writer, journal_failure
 
 IMAGE_FRAME_BYTES = 1024 * 1024  # the size of the copy's frames, each of which is fast to encode
-
-
-@dataclass(frozen=True, slots=True)
-class Recovery:
-    """What startup found. `created` is set if there was no journal, and `torn` describes a write that a
-    crash interrupted."""
-
-    created: bool
-    segments: int
-    frames: int
-    entries: int
-    torn: TornTail | None
-    removed: tuple[str, ...]
-
-    @classmethod
-    def of(cls, recovered: Recovered) -> Recovery:
-        return cls(
-            created=recovered.journal_id is None,
-            segments=recovered.segments,
-            frames=recovered.frames,
-            entries=len(recovered.entries),
-            torn=recovered.torn,
-            removed=recovered.ours,
-        )
 
 
 def open_journal(

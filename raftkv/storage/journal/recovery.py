@@ -41,8 +41,6 @@ class Recovered:
     entries: list[LogEntry] = field(default_factory=list)
     next_sequence: int = 1  # The next frame's sequence number.
     next_number: int = 1  # The next segment's number.
-    segments: int = 0  # how many are live
-    frames: int = 0  # how many intact ones those have
     torn: TornTail | None = None
     ours: tuple[str, ...] = ()  # every file of the journal, unfinished and superseded ones included
 
@@ -96,8 +94,6 @@ def recover(
         entries=replay.entries,
         next_sequence=sequence,
         next_number=next_number,
-        segments=len(chain),
-        frames=sequence - chain[0].first_sequence,
         torn=torn,
         ours=files,
     )

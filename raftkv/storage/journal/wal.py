@@ -33,7 +33,7 @@ from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.storage.journal.batch import Batch, Staging
 from raftkv.storage.journal.disk import Disk, Volume
 from raftkv.storage.journal.memory_log import MemoryLog
-from raftkv.storage.journal.opening import Recovery, open_journal
+from raftkv.storage.journal.opening import open_journal
 from raftkv.storage.journal.reader import Cursor, EntriesRead, Reader
 from raftkv.storage.journal.record import INDEX, Carry, LogEntry
 from raftkv.storage.journal.recovery import Recovered
@@ -87,7 +87,7 @@ class Wal:
         self._disk = disk
         self._writer = writer
         self._reader = reader
-        self.recovery = Recovery.of(recovered)
+        self.recovery = replace(recovered, entries=[])  # what startup found; it must not keep the log alive
 
         # Raft's persistent state, including the changes that are only staged.
         self.term = recovered.term
@@ -320,10 +320,6 @@ class Wal:
     def closed_bytes(self) -> int:
         """The size of the segments that are no longer written to, which a snapshot makes deletable."""
         return sum(segment.bytes for segment in self._writer.segments.live[:-1])
-
-    @property
-    def sync_count(self) -> int:
-        return self._writer.sync_count
 
     @property
     def sync_seconds_last(self) -> float:

@@ -121,7 +121,6 @@ class Writer:
         random_salt: Callable[[int], bytes],
     ) -> None:
         self.segments = Segments()
-        self.sync_count = 0
         self.sync_seconds_last = 0.0
         self._disk = disk
         self._journal_id = journal_id
@@ -320,7 +319,6 @@ class Writer:
 
     def _note_sync(self, started: float) -> None:
         self.sync_seconds_last = self._clock() - started
-        self.sync_count += 1
 
     def _usable_segment(self) -> _OpenSegment:
         if self._failure is not None:

@@ -129,7 +129,7 @@ def test_only_a_small_plain_append_is_written_on_the_loop(disk: MemoryDisk) -> N
     assert [index for _, index, _ in Wal.open(disk, 4096).entries] == [4, 5, 6, 7]
 
 
-def test_each_group_commit_is_counted_and_timed(disk: MemoryDisk) -> None:
+def test_each_group_commit_is_timed(disk: MemoryDisk) -> None:
     def take_two_seconds(sync, done) -> None:
         clock.now += 2
         sync_at_once(sync, done)
@@ -138,7 +138,7 @@ def test_each_group_commit_is_counted_and_timed(disk: MemoryDisk) -> None:
     wal = Wal.open(disk, 4096, clock=(clock := Clock()))
     wal.add(b"x" * 1000, 1, 1)
     commit(wal)
-    assert (wal.sync_count, wal.sync_seconds_last) == (2, 2)
+    assert wal.sync_seconds_last == 2
 
 
 @pytest.mark.parametrize(("free_kib", "segment_kib"), [(1024, 64), (128, 16), (4, 1)])

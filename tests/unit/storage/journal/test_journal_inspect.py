@@ -63,5 +63,6 @@ def test_an_inspection_agrees_with_the_files_and_with_the_next_start(tmp_path: P
 
     with closing(Wal.open(OsDisk(tmp_path), 4096, keys=keys)) as wal:
         removed = (segment_name(1), segment_name(2), unfinished_name(3))
-        expected = {"created": False, "segments": 2, "frames": 4, "entries": 3, "torn": None}
-        assert asdict(wal.recovery) == {**expected, "removed": removed}
+        recovery = wal.recovery
+        assert (recovery.journal_id, recovery.next_sequence, len(wal.entries)) == (bytes(16), 5, 3)
+        assert (recovery.torn, recovery.ours) == (None, removed)

@@ -29,7 +29,7 @@ def state(wal: Wal) -> tuple[object, ...]:
 
 def test_synced_entries_survive_a_restart(tmp_path: Path) -> None:
     wal = reopen(tmp_path / "journal")
-    assert wal.recovery.created
+    assert wal.recovery.journal_id is None
     wal.set_hard_state(3, "n2")
     for index in range(1, 101):
         wal.add(b"payload %d" % index, index, 3)
@@ -44,7 +44,7 @@ def test_synced_entries_survive_a_restart(tmp_path: Path) -> None:
     wal.close()
     reopened = reopen(tmp_path / "journal")
     assert state(reopened) == before
-    assert not reopened.recovery.created
+    assert reopened.recovery.journal_id is not None
     assert reopened.durable_index == 91
 
 
