@@ -56,6 +56,7 @@ from tests.golden.sample_states import (
     machine_with_tokens,
     sample_machine,
 )
+from tests.support.journal_records import encode_record
 from tests.unit.node.peers.handshakes import acceptor, admission_state, dialer
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, dump, pages_of
 
@@ -289,16 +290,16 @@ def _count_records(body: bytes) -> int:
 def record_samples() -> list[bytes]:
     parts = [
         record.encode_hard_state(3, "n2"),
-        record.encode(record.Reset(100, 2, b"\x01")),
-        record.encode(record.Entry(101, 3, b"\x00first")),
-        record.encode(record.Entry(102, 3, b"\x00second")),
-        record.encode(record.Entry(103, 4, b"")),
+        encode_record(record.Reset(100, 2, b"\x01")),
+        encode_record(record.Entry(101, 3, b"\x00first")),
+        encode_record(record.Entry(102, 3, b"\x00second")),
+        encode_record(record.Entry(103, 4, b"")),
         record.encode_truncate(102),
-        record.encode(record.Entry(102, 5, b"\x00other")),
+        encode_record(record.Entry(102, 5, b"\x00other")),
         record.encode_commit_hint(102),
-        record.encode(record.Compact(101, 3, b"\x00first")),
-        record.encode(record.Carry(5, "größe", 102, 103, (b"\x00first", 101, 3))),
-        record.encode(record.Carry(5, None, 0, 0, None)),
+        encode_record(record.Compact(101, 3, b"\x00first")),
+        encode_record(record.Carry(5, "größe", 102, 103, (b"\x00first", 101, 3))),
+        encode_record(record.Carry(5, None, 0, 0, None)),
     ]
     return [b"\0" + b"".join(parts[:count]) for count in range(1, len(parts) + 1)] + [
         b"\xff" + b"".join(parts[:9])

@@ -156,25 +156,6 @@ def encode_carry(carry: Carry) -> bytes:
     return b"".join((_RECORD_HEAD.pack(KIND_CARRY, size), fields, name, payload))
 
 
-def encode(record: Record) -> bytes:
-    """Encodes a record of any kind, including its payload."""
-    match record:
-        case Entry(index, term, payload):
-            return payload_head(KIND_ENTRY, index, term, len(payload)) + payload
-        case Compact(index, term, payload):
-            return payload_head(KIND_COMPACT, index, term, len(payload)) + payload
-        case Reset(index, term, payload):
-            return payload_head(KIND_RESET, index, term, len(payload)) + payload
-        case HardState(term, voted_for):
-            return encode_hard_state(term, voted_for)
-        case Truncate(index):
-            return encode_truncate(index)
-        case CommitHint(index):
-            return encode_commit_hint(index)
-        case Carry():
-            return encode_carry(record)
-
-
 def decode_body(body: memoryview, record_count: int) -> Iterator[Record]:
     """Decodes a frame's records in order. The checksum has matched, so Unreadable means a bug or a newer
     release, never a torn write."""

@@ -26,7 +26,6 @@ from raftkv.storage.journal.record import (
     Truncate,
     Unreadable,
     decode_body,
-    encode,
 )
 from raftkv.storage.journal.segment_header import (
     HEADER_BYTES,
@@ -37,6 +36,7 @@ from raftkv.storage.journal.segment_header import (
     segment_name,
     unfinished_name,
 )
+from tests.support.journal_records import encode_record
 
 numbers = st.integers(0, 2**64 - 1)
 indexes = st.integers(1, 2**64 - 1)
@@ -55,7 +55,11 @@ records: st.SearchStrategy[Record] = st.one_of(
 
 @given(st.lists(records, max_size=8), numbers, st.integers(0, 2**32 - 1))
 def test_frames_round_trip(written: list[Record], sequence: int, seed: int) -> None:
-    data = b"before" + encode_frame(seed, sequence, len(written), [encode(r) for r in written]) + b"behind"
+    data = (
+        b"before"
+        + encode_frame(seed, sequence, len(written), [encode_record(r) for r in written])
+        + b"behind"
+    )
     head = decode_frame_head(data, 6, seed)
     assert head is not None
     assert (head.sequence, head.record_count, head.frame_bytes) == (sequence, len(written), len(data) - 12)
@@ -65,7 +69,7 @@ def test_frames_round_trip(written: list[Record], sequence: int, seed: int) -> N
 
 @given(st.lists(records, min_size=1, max_size=3))
 def test_no_prefix_of_a_frame_is_a_frame(written: list[Record]) -> None:
-    data = encode_frame(7, 1, len(written), [encode(r) for r in written])
+    data = encode_frame(7, 1, len(written), [encode_record(r) for r in written])
     for size in range(len(data)):
         for torn in (data[:size], data[:size].ljust(len(data), b"\0")):
             head = decode_frame_head(torn, 0, 7)
@@ -74,7 +78,7 @@ def test_no_prefix_of_a_frame_is_a_frame(written: list[Record]) -> None:
 
 @pytest.mark.parametrize("size", [0, 254, 255, 256, 510, 511, 5_000])
 def test_frame_is_spaced_only_if_a_sector_would_look_unwritten(size: int) -> None:
-    parts = [encode(Entry(1, 1, bytes(size))), encode(Truncate(1))]
+    parts = [encode_record(Entry(1, 1, bytes(size))), encode_record(Truncate(1))]
     for offset in (64, 400, 512):
         data = encode_frame_at(offset, 7, 1, 2, parts)
         plain = encode_frame(7, 1, 2, parts)
@@ -94,13 +98,13 @@ def test_frame_is_spaced_only_if_a_sector_would_look_unwritten(size: int) -> Non
 
 
 def test_frame_from_another_position_is_invalid() -> None:
-    data = encode_frame(7, 1, 1, [encode(Truncate(1))])
+    data = encode_frame(7, 1, 1, [encode_record(Truncate(1))])
     assert decode_frame_head(data, 0, 8) is None
 
 
 def test_body_with_another_head_is_invalid() -> None:
     """The body's checksum is seeded from the head, so that neither can be swapped."""
-    first, second = (encode_frame(7, sequence, 1, [encode(Truncate(1))]) for sequence in (1, 2))
+    first, second = (encode_frame(7, sequence, 1, [encode_record(Truncate(1))]) for sequence in (1, 2))
     mixed = first[:FRAME_HEAD_BYTES] + second[FRAME_HEAD_BYTES:]
     assert mixed == first
     swapped = second[:24] + first[24:28] + second[28:]
@@ -130,7 +134,7 @@ def test_any_body_decodes_or_is_rejected(body: bytes, count: int) -> None:
         decoded = list(decode_body(memoryview(body), count))
     except Unreadable:
         return
-    assert b"".join(encode(r) for r in decoded) == body, "the encoding must be unambiguous"
+    assert b"".join(encode_record(r) for r in decoded) == body, "the encoding must be unambiguous"
 
 
 @pytest.mark.parametrize("kind", range(1, 8))

@@ -30,7 +30,6 @@ from raftkv.storage.journal.record import (
     Record,
     Reset,
     Truncate,
-    encode,
 )
 from raftkv.storage.journal.recovery import Recovered, recover
 from raftkv.storage.journal.scan import DECISIONS, Found, FrameFound, Region
@@ -43,6 +42,7 @@ from raftkv.storage.journal.segment_header import (
 )
 from raftkv.storage.journal.wal import Wal
 from tests.sim.disk import MemoryDisk
+from tests.support.journal_records import encode_record
 from tests.support.seeds import sample
 
 Files = dict[str, bytes]
@@ -390,7 +390,7 @@ def build_segment(
     header = SegmentHeader(JOURNAL_ID, number, first, settled, anew, 0)
     parts = [encode_header(header)]
     for sequence, records in zip(sequences or itertools.count(first), frames, strict=False):
-        parts.append(encode_frame(header.seed, sequence, len(records), [encode(r) for r in records]))
+        parts.append(encode_frame(header.seed, sequence, len(records), [encode_record(r) for r in records]))
     return b"".join(parts)
 
 

@@ -28,6 +28,7 @@ from raftkv.storage.journal.replay import Replay
 from raftkv.storage.journal.segment_header import Encryption, SegmentHeader, decode_header, encode_header
 from raftkv.storage.journal.wal import Wal
 from tests.sim.disk import MemoryDisk
+from tests.support.journal_records import encode_record
 
 PAYLOAD = b"x" * 872  # With its overhead, an entry takes 1,000 bytes of memory.
 
@@ -130,12 +131,12 @@ def test_any_damage_is_reported_with_its_place_a_reason_and_the_remedy(keys: Dis
     [HardState(1, "n"), Carry(1, "n", 1, 2, (b"x", 1, 1)), Carry(1, None, 0, 0, None), Truncate(1)],
 )
 def test_a_record_has_only_one_encoding_and_any_other_is_refused_with_a_reason(original) -> None:
-    encoded, reasons = record.encode(original), []
+    encoded, reasons = encode_record(original), []
     for at in range(len(encoded)):
         for byte in range(4):
             changed = encoded[:at] + bytes([byte]) + encoded[at + 1 :]
             try:
-                assert list(map(record.encode, record.decode_body(memoryview(changed), 1))) == [changed]
+                assert list(map(encode_record, record.decode_body(memoryview(changed), 1))) == [changed]
             except Unreadable as error:
                 reasons.append(str(error))
     assert all(" " in reason for reason in reasons)
