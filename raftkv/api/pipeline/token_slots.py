@@ -31,7 +31,7 @@ async def free_expired_slots(request: Request) -> int:
     request.service.check_leads()
     ended = [token for token in tokens if _has_ended(token, tokens)]
     count = tokens.count - len(ended)
-    await _remove(request, sorted(ended, key=lambda token: token.expires_ms)[:REMOVED_MAX])
+    await remove_unusable(request, sorted(ended, key=lambda token: token.expires_ms)[:REMOVED_MAX])
     return count
 
 
@@ -47,7 +47,7 @@ async def free_identity(request: Request, issuer: str, subject: str) -> None:
     tokens = request.service.machine.tokens
     token = tokens.of_identity(issuer, subject)
     if token is not None and _has_ended(token, tokens):
-        await _remove(request, [token])
+        await remove_unusable(request, [token])
 
 
 def _has_ended(token: Token, tokens: TokenTable) -> bool:
@@ -56,8 +56,9 @@ def _has_ended(token: Token, tokens: TokenTable) -> bool:
     return is_orphan or 0 < token.expires_ms <= time.time() * 1000
 
 
-async def _remove(request: Request, tokens: Iterable[Token]) -> None:
-    """Errors are ignored: the request's own write follows, and only its outcome concerns the client."""
+async def remove_unusable(request: Request, tokens: Iterable[Token]) -> None:
+    """Errors are ignored: the tokens are unusable already, and only the outcome of the request's own write
+    concerns the client."""
     await asyncio.gather(
         *(request.service.write(RevokeToken(token.id), deadline=request.deadline) for token in tokens),
         return_exceptions=True,

@@ -9,7 +9,6 @@ A custom role is a named list of grants. It can contain only built-in roles, so 
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import re
 import secrets
@@ -28,7 +27,13 @@ from raftkv.api.pipeline.authorization import permit
 from raftkv.api.pipeline.reads import leader_read, linearizable_read
 from raftkv.api.pipeline.request import Request, no_body, path_parameter, read_body
 from raftkv.api.pipeline.routes.access import TABLE
-from raftkv.api.pipeline.token_slots import TOKENS_RESERVED, free_expired_slots, free_identity, slots_of_team
+from raftkv.api.pipeline.token_slots import (
+    TOKENS_RESERVED,
+    free_expired_slots,
+    free_identity,
+    remove_unusable,
+    slots_of_team,
+)
 from raftkv.api.pipeline.writes import write
 from raftkv.api.rest.schemas import access as schemas
 from raftkv.api.wire.parsing import quoted
@@ -344,7 +349,7 @@ async def revoke_token(request: Request) -> Response:
         token_id = given
     derived = tokens.dependents_of(token_id)
     dependents = [_described_token(each) for each in derived if request.caller.administers(each)]
-    await _remove_derived(request, derived)  # last, because the caller's own token may be among them
+    await remove_unusable(request, derived)  # last, because the caller's own token may be among them
     return json_response(
         200, schemas.TokenRevoked(revision=result.revision, revoked=token_id, dependents=dependents)
     )
@@ -358,14 +363,6 @@ def _check_revocable(request: Request, token: Token, all_tokens: Iterable[Token]
         rejected = rejection(TokenRefused("last_admin"))
         assert rejected is not None
         raise rejected
-
-
-async def _remove_derived(request: Request, derived: Iterable[Token]) -> None:
-    """Removes the tokens that depended on a revoked one. They are unusable already, so errors are ignored."""
-    await asyncio.gather(
-        *(request.service.write(RevokeToken(token.id), deadline=request.deadline) for token in derived),
-        return_exceptions=True,
-    )
 
 
 def _described_token(token: Token) -> schemas.Token:
