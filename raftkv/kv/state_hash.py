@@ -28,7 +28,7 @@ import hashlib
 import struct
 import sys
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 Hash = bytes
@@ -73,7 +73,7 @@ class HashChain:
         del self.changes[:-1]
         for at in range(0, len(parts), _PARTS_AT_ONCE):
             piece = parts[at : at + _PARTS_AT_ONCE]
-            self._packed_lengths.append(_lengths(piece).tobytes())
+            self._packed_lengths.append(lengths_of(piece).tobytes())
             self._packed_parts.append(b"".join(piece))
 
     def seal(self, index: int, revision: int, log_time_ms: int) -> None:
@@ -81,11 +81,11 @@ class HashChain:
         changes = self.changes
         head = self.hash + _HEAD.pack(index, revision, log_time_ms)
         if len(changes) <= _PARTS_AT_ONCE and not self._packed_parts:
-            digest = hashlib.sha256(b"".join((head, _lengths(changes), *changes)))
+            digest = hashlib.sha256(b"".join((head, lengths_of(changes), *changes)))
         else:
             self._pack()
             digest = hashlib.sha256(head)
-            pieces = [*self._packed_lengths, _lengths(changes).tobytes(), *self._packed_parts, *changes]
+            pieces = [*self._packed_lengths, lengths_of(changes).tobytes(), *self._packed_parts, *changes]
             for at in range(0, len(pieces), _PIECES_AT_ONCE):
                 digest.update(b"".join(pieces[at : at + _PIECES_AT_ONCE]))
             self._packed_lengths, self._packed_parts = [], []
@@ -94,7 +94,7 @@ class HashChain:
         changes.clear()
 
 
-def _lengths(parts: list[bytes]) -> array[int]:
+def lengths_of(parts: Iterable[bytes]) -> array[int]:
     """Returns the length of each part as a u32, little endian on every host."""
     lengths = array("I", map(len, parts))
     if sys.byteorder == "big":

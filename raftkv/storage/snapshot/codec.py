@@ -44,7 +44,7 @@ import re
 import struct
 import sys
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 from zlib import crc32
@@ -55,6 +55,7 @@ import zstandard
 from raftkv.errors import SnapshotDamaged, SnapshotTooNew
 from raftkv.kv import machine
 from raftkv.kv.image import OPTIONAL_SECTIONS, Layout, MachineState, Page, Section
+from raftkv.kv.state_hash import lengths_of
 from raftkv.levels import WITH_EPOCHS, WITH_LONG_LIVED_KEYS, WITH_QUOTAS
 from raftkv.model import Epoch, Membership, epoch_at
 
@@ -312,8 +313,8 @@ def encode_page(page: Page) -> bytes:
     return b"".join(
         (
             _PAGE_HEAD.pack(page.section, len(page.keys)),
-            _lengths(page.keys),
-            _lengths(page.records),
+            lengths_of(page.keys),
+            lengths_of(page.records),
             *page.keys,
             *page.records,
         )
@@ -340,13 +341,6 @@ def decode_pages(raw: bytes) -> Iterator[Page]:
         keys, records_at = _slices(raw, at, keys_at, count)
         records, at = _slices(raw, record_lengths_at, records_at, count)
         yield Page(Section(section), keys, records)
-
-
-def _lengths(parts: Sequence[bytes]) -> bytes:
-    lengths = array("I", map(len, parts))
-    if sys.byteorder == "big":
-        lengths.byteswap()
-    return lengths.tobytes()
 
 
 def _slices(raw: bytes, lengths_at: int, data_at: int, count: int) -> tuple[list[bytes], int]:

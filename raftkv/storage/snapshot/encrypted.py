@@ -7,8 +7,6 @@ date.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from raftkv.errors import SnapshotDamaged
 from raftkv.storage.encryption import (
     FILE_HEADER,
@@ -36,6 +34,9 @@ class EncryptedFile:
         self._file = file
         self._name = name
         self._key = key
+        self.sync = file.sync
+        self.begin_sync = file.begin_sync
+        self.close = file.close
 
     def preallocate(self, size: int) -> bool:
         return False
@@ -44,15 +45,6 @@ class EncryptedFile:
         assert offset == 0
         self._file.write(0, encrypt_file(self._key, self._name, data))
 
-    def sync(self) -> None:
-        self._file.sync()
-
-    def begin_sync(self, done: Callable[[OSError | None], None]) -> bool:
-        return self._file.begin_sync(done)
-
-    def close(self) -> None:
-        self._file.close()
-
 
 class EncryptedDisk:
     """A `Disk` for files that are written once, as a whole."""
@@ -60,16 +52,16 @@ class EncryptedDisk:
     def __init__(self, disk: Disk, keys: DiskKeys) -> None:
         self._disk = disk
         self._keys = keys
+        # These calls involve no content, so they go straight to the disk.
+        self.lock = disk.lock
+        self.names = disk.names
+        self.unlink = disk.unlink
+        self.sync_directory = disk.sync_directory
+        self.close = disk.close
 
     @property
     def directory(self) -> str:
         return self._disk.directory
-
-    def lock(self) -> None:
-        self._disk.lock()
-
-    def names(self) -> list[str]:
-        return self._disk.names()
 
     def read(self, name: str, size: int = WHOLE_FILE, offset: int = 0) -> bytes:
         """Returns decrypted bytes. Raises SnapshotDamaged, or ConfigError if a key is missing."""
@@ -88,15 +80,6 @@ class EncryptedDisk:
     def rename(self, name: str, to: str) -> None:
         assert name == to + UNFINISHED, "a file can be decrypted only under its own name"
         self._disk.rename(name, to)
-
-    def unlink(self, name: str) -> None:
-        self._disk.unlink(name)
-
-    def sync_directory(self) -> None:
-        self._disk.sync_directory()
-
-    def close(self) -> None:
-        self._disk.close()
 
     def renew(self, name: str) -> bool:
         """Rewrites the file unless it is encrypted as `create` would do now, and returns whether it did. A
