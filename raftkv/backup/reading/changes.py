@@ -6,7 +6,7 @@ last applied entry in `new`.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
@@ -25,10 +25,10 @@ class Changed:
     revision: int
     time_ms: int
     key: Key
-    created: int
-    changed: int
-    deleted: int
-    expired: int
+    created: int = 0
+    changed: int = 0
+    deleted: int = 0
+    expired: int = 0
     index: int = field(default=0, compare=False)  # The index of the revision's log entry.
 
 
@@ -57,30 +57,18 @@ class Changes:
         """Call this after each entry, with the time at which the entry was written."""
         # A change is (revision, key, old record, new record), and those of one revision are adjacent.
         for revision, changes in groupby(machine.open_history.new, itemgetter(0)):
-            keys: list[Key] = []
-            created = changed = deleted = expired = 0
-            for _, key, old, new in changes:
-                if key < self._start or (self._end is not None and key >= self._end):
-                    continue
-                keys.append(key)
-                if new == EXPIRED:
-                    expired += 1
-                elif is_gone(new):
-                    deleted += 1
-                elif old is None:
-                    created += 1
-                else:
-                    changed += 1
-            if keys and (deleted or not self._only_deletes):
-                self.found.append(
-                    Changed(
-                        revision,
-                        time_ms,
-                        key=min(keys),
-                        created=created,
-                        changed=changed,
-                        deleted=deleted,
-                        expired=expired,
-                        index=machine.applied_index,
-                    )
-                )
+            found = [(key, _kind_of(old, new)) for _, key, old, new in changes if self._covers(key)]
+            counts = Counter(kind for _, kind in found)
+            if found and (counts["deleted"] or not self._only_deletes):
+                first = min(key for key, _ in found)
+                self.found.append(Changed(revision, time_ms, first, index=machine.applied_index, **counts))
+
+    def _covers(self, key: Key) -> bool:
+        return self._start <= key and (self._end is None or key < self._end)
+
+
+def _kind_of(old: bytes | None, new: bytes) -> str:
+    """Returns the field of `Changed` that counts this change."""
+    if is_gone(new):
+        return "expired" if new == EXPIRED else "deleted"
+    return "created" if old is None else "changed"
