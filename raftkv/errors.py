@@ -126,7 +126,6 @@ class Compacted(RaftkvError):
             "from its revision"
         )
         self.oldest_revision = oldest_revision
-        self.newest_revision = newest_revision
 
 
 class NoSuchLease(RaftkvError):
@@ -152,9 +151,8 @@ class LockHeld(RaftkvError):
 
     code = "lock_held"
 
-    def __init__(self, message: str, *, token: int, holder: str, cause: Cause | None = None) -> None:
+    def __init__(self, message: str, *, token: int, holder: str) -> None:
         super().__init__(message)
-        self.cause = cause
         self.token = token
         self.holder = holder
 

@@ -446,7 +446,7 @@ async def test_a_unary_call_responds_immediately_or_later(node: Node, client: Cl
 
 async def test_a_stream_is_full_duplex(node: Node, client: Client) -> None:
     async def echo(stream: Stream) -> None:
-        assert (stream.method, stream.path, stream.headers["te"]) == ("POST", "/t/Echo", "trailers")
+        assert (stream.received.method, stream.path, stream.headers["te"]) == (b"POST", "/t/Echo", "trailers")
         stream.begin(200, [("content-type", "application/grpc"), ("x", "y")])
         while data := await stream.read():
             await stream.write(data)

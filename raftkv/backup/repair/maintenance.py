@@ -8,7 +8,6 @@ themselves: the node asks for `wanted_stores`, and proposes that.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -26,8 +25,6 @@ from raftkv.backup.tiered.store import ValueStore
 from raftkv.errors import StoreFenced
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.system.supervisor import Supervisor
-
-log = logging.getLogger("raftkv.values")
 
 PERIOD_S: Final = 5.0  # The pause between rounds, and so about the time by which the mirror lags.
 # The shorter pause between the rounds of a migration. The other jobs use it until this node leads and has

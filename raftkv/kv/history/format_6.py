@@ -70,10 +70,6 @@ class ItemsView:
         self._floor = floor
         self._left_out = left_out
 
-    @property
-    def kept(self) -> int:
-        return self._items.kept
-
     def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
         keys, records = self._items.read(count, bytes_max)
         are_shared = [revision > self._floor for revision in Heads(records).column("mod_revision")]

@@ -48,6 +48,7 @@ from tests.unit.kv.commands import (
     Prefixes,
     operations,
 )
+from tests.unit.kv.images import kept_by
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -271,7 +272,7 @@ def test_machine_agrees_with_the_model(first: list[Step], steps: list[tuple[obje
         while remaining:
             check_next_page(image, remaining, 4)
         pages(image)
-        assert image.kept == 0
+        assert kept_by(image) == 0
 
 
 def check_next_page(image: Image, remaining: list[Item], count: int) -> None:

@@ -24,6 +24,7 @@ from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put
 from raftkv.kv.table import BLOCK_KEYS_MAX, Table
+from tests.unit.kv.images import kept_by
 from tests.unit.snapshot_samples import reloaded
 
 KEYS = 30_000
@@ -63,7 +64,7 @@ def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPat
         for _ in range(50):
             written += 1
             machine.apply(KEYS + written, 0, Put(b"key/%012d" % rng.randrange(KEYS), b"new"))
-        assert image.kept <= written
+        assert kept_by(image) <= written
         assert records_read == []
     assert read == KEYS
 

@@ -181,10 +181,6 @@ class Stream:
         self.slot: Allocation | None = None  # its allocation in the budget of connections
 
     @property
-    def method(self) -> str:
-        return self.received.method.decode("latin-1")
-
-    @property
     def path(self) -> str:
         return self.received.path.decode("latin-1")
 

@@ -349,4 +349,5 @@ def test_loading_shares_the_records_of_the_items() -> None:
 
 def test_the_error_for_a_future_revision_has_both_ends_of_the_history() -> None:
     error = Compacted(9, oldest_revision=2, newest_revision=5)
-    assert (error.oldest_revision, error.newest_revision) == (2, 5)
+    assert error.oldest_revision == 2
+    assert "ends at 5" in str(error)
