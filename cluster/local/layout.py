@@ -13,7 +13,6 @@ PORTS_PER_NODE higher. A node listens for its peers on its client port plus 1.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 
 from cluster.local.ports import PORTS_PER_NODE
@@ -23,29 +22,20 @@ from raftkv.model import Member
 class Layout:
     """Says where each node is, whether or not it runs. A restore needs that before any node can start.
 
-    `hosts` has the address of each node that is not on 127.0.0.1. `tls` applies to clients and to peers.
+    `tls` applies to clients and to peers.
     """
 
-    def __init__(
-        self,
-        data_dir: Path,
-        *,
-        nodes: int,
-        base_port: int,
-        hosts: Mapping[str, str] | None = None,
-        tls: bool = False,
-    ) -> None:
+    def __init__(self, data_dir: Path, *, nodes: int, base_port: int, tls: bool = False) -> None:
         self.names = tuple(f"n{number + 1}" for number in range(nodes))
         self.base_port = base_port
         self.tls = tls
-        self._hosts = dict(hosts or {})
         self.data_dir = Path(data_dir).absolute()
         self.secret_path = self.data_dir / "secret"
         self.token_path = self.data_dir / "admin-token"
         self.tls_dir = self.data_dir / "tls"
 
     def host(self, name: str) -> str:
-        return self._hosts.get(name, "127.0.0.1")
+        return "127.0.0.1"
 
     def api_port(self, name: str) -> int:
         return self.base_port + PORTS_PER_NODE * self.names.index(name)

@@ -1,4 +1,4 @@
-"""Manages local `raftkv serve` processes for `raftkv up`, the tests and the fault campaigns.
+"""Manages local `raftkv serve` processes for `raftkv up` and for restore drills.
 
 Each node is a child process in a session of its own. So Ctrl-C in a terminal reaches only the parent, which
 can then stop the nodes in order. On Linux, the kernel kills them if the parent dies for any reason.
@@ -23,14 +23,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 from urllib.parse import urlsplit
 
 from cluster.local.layout import Layout
 from cluster.private_files import write_private
 from raftkv.access.secret import new_token
 from raftkv.client.credentials import CredentialSource, tls_context
-from raftkv.net.addresses import is_loopback
 from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
@@ -55,12 +54,8 @@ class LocalCluster(Layout):
 
     Threads may act on different nodes concurrently, but not on the same one.
 
-    - `command_prefix` is prepended to a node's command line, and must exec it (`ip netns exec …`).
-    - `extra_args` and `env` go to every `raftkv serve`.
-    - `auth` makes the nodes require tokens, and `is_open` gives them `--auth off`. Nodes with `hosts` beyond
-      loopback need one of them, and are open by default.
-    - `founders` is the number of initial members, which bootstrap the cluster, by default all. The others
-      join once they are started and added.
+    `extra_args` and `env` go to every `raftkv serve`. `auth` makes the nodes require tokens, and `is_open`
+    gives them `--auth off`.
     """
 
     def __init__(
@@ -69,22 +64,15 @@ class LocalCluster(Layout):
         *,
         nodes: int = 3,
         base_port: int = 8400,
-        hosts: Mapping[str, str] | None = None,
-        command_prefix: Mapping[str, list[str]] | None = None,
         extra_args: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
         tls: bool = False,
-        founders: int | None = None,
         auth: bool = False,
         is_open: bool = False,
     ) -> None:
-        super().__init__(data_dir, nodes=nodes, base_port=base_port, hosts=hosts, tls=tls)
+        super().__init__(data_dir, nodes=nodes, base_port=base_port, tls=tls)
         self.auth = auth
         self._is_open = is_open
-        self.founders = self.names[:founders]
-        # The nodes that start with --join. An initial member that has lost its disk belongs here too.
-        self.joining = set(self.names) - set(self.founders)
-        self._command_prefix = dict(command_prefix or {})
         self._extra_args = tuple(extra_args)
         self._credentials = Credentials(self)
         # The container image sets RAFTKV_OPS_LISTEN to one port, on which these nodes would collide.
@@ -92,9 +80,8 @@ class LocalCluster(Layout):
         # Each node's latest process, which may have exited.
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._log_starts: dict[str, int] = {}  # where the output of those processes begins
-        self._paused: set[str] = set()  # the nodes that got SIGSTOP, and no SIGCONT since
 
-    def __enter__(self) -> LocalCluster:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -135,27 +122,21 @@ class LocalCluster(Layout):
             return []
 
     def command(self, name: str) -> list[str]:
-        """Returns the node's command line. A node that joins is told only of the initial members and
-        itself."""
         words = [
-            *self._command_prefix.get(name, ()),
             *(sys.executable, "-P", "-m", "raftkv", "serve"),  # -P: no module from the current directory
             *("--name", name),
             *("--data-dir", str(self.node_dir(name))),
             *("--api", f"{self.host(name)}:{self.api_port(name)}"),
             *("--raft", self.raft_address(name)),
         ]
-        known = self.founders if name in self.founders else (*self.founders, name)
-        for member in known:
+        for member in self.names:
             words += ["--member", f"{member}={self.raft_address(member)},{self.api_url(member)}"]
         words += ["--secret-file", str(self.secret_path)]
-        if name in self.joining:
-            words.append("--join")
         if self.tls:
             words += self._tls_arguments(name)
         if self.auth:
             words += ["--auth", "tokens", "--bootstrap-token-file", str(self.token_path)]
-        elif self._is_open or not is_loopback(self.host(name)):
+        elif self._is_open:
             words += ["--auth", "off"]
         return [*words, *self._extra_args]
 
@@ -173,11 +154,10 @@ class LocalCluster(Layout):
         self._credentials.create_missing(with_token=self.auth)
         self._log_starts[name] = self.log_path(name).stat().st_size if self.log_path(name).exists() else 0
         self._processes[name] = self._launcher.start(self.command(name), self.log_path(name))
-        self._paused.discard(name)
 
     def start_all(self) -> None:
-        """Starts the initial members that are not running. The other nodes must be added as members first."""
-        for name in self.founders:
+        """Starts the nodes that are not running."""
+        for name in self.names:
             if not self.alive(name):
                 self.start(name)
 
@@ -189,7 +169,7 @@ class LocalCluster(Layout):
     def terminate(self, name: str) -> None:
         """Sends SIGTERM without waiting. Resumes a paused node, which would not react otherwise."""
         self._signal(name, signal.SIGTERM)
-        self.resume(name)
+        self._signal(name, signal.SIGCONT)
 
     def wait_stopped(self, name: str, timeout_s: float = STOP_TIMEOUT_SECONDS) -> int | None:
         """Returns the exit code, or None if the node never ran. Kills a node that outlasts `timeout_s`."""
@@ -202,21 +182,6 @@ class LocalCluster(Layout):
             process.kill()
             return process.wait()
 
-    def kill(self, name: str) -> None:
-        """Sends SIGKILL, and waits until the process is gone."""
-        self._signal(name, signal.SIGKILL)
-        if name in self._processes:
-            self._processes[name].wait()
-        self._paused.discard(name)
-
-    def pause(self, name: str) -> None:
-        self._signal(name, signal.SIGSTOP)
-        self._paused.add(name)
-
-    def resume(self, name: str) -> None:
-        self._signal(name, signal.SIGCONT)
-        self._paused.discard(name)
-
     def stop_all(self) -> None:
         for name in self.stopping_order():
             self.stop(name)
@@ -226,21 +191,17 @@ class LocalCluster(Layout):
         leader = self.leader()
         return sorted(self.names, key=lambda name: name == leader)
 
-    def kill_all(self) -> None:
-        """Sends every SIGKILL before it waits, so that no node has time to react to the death of another."""
-        for name in self.names:
-            self._signal(name, signal.SIGKILL)
-        for name in self.names:
-            self.kill(name)
-
     def close(self) -> None:
         """Kills every process that still runs."""
-        self.kill_all()
+        for process in self._processes.values():
+            process.kill()
+        for process in self._processes.values():
+            process.wait()
         self._launcher.close()
 
     def status(self, name: str) -> dict[str, Any] | None:
         """Returns the node's /v1/status, or None if it does not respond, or responds with an error."""
-        if not self._can_respond(name):
+        if not self.alive(name):
             return None
         code, body = self.get(name, "/v1/status")
         try:
@@ -260,33 +221,21 @@ class LocalCluster(Layout):
         return leader_among(self.statuses())
 
     def ready(self, name: str) -> bool:
-        return self._can_respond(name) and self.get(name, "/readyz").status == 200
+        return self.alive(name) and self.get(name, "/readyz").status == 200
 
     def wait_ready(
         self, names: Iterable[str] | None = None, timeout_s: float = READY_TIMEOUT_SECONDS
     ) -> None:
-        """Waits until /readyz returns 200 on each of `names`, by default the initial members. Raises
-        NodeFailed with the end of the log if one dies or takes too long."""
+        """Waits until /readyz returns 200 on each of `names`, by default all. Raises NodeFailed with the end
+        of the log if one dies or takes too long."""
         deadline = time.monotonic() + timeout_s
-        for name in self.founders if names is None else tuple(names):
+        for name in self.names if names is None else tuple(names):
             while not self.ready(name):
                 if not self.alive(name):
                     raise NodeFailed(f"{name} ended with code {self.exit_code(name)}\n{self._log_tail(name)}")
                 if time.monotonic() > deadline:
                     raise NodeFailed(f"{name} is not ready after {timeout_s} s\n{self._log_tail(name)}")
                 time.sleep(POLL_SECONDS)
-
-    def wait_leader(self, timeout_s: float = READY_TIMEOUT_SECONDS) -> str:
-        deadline = time.monotonic() + timeout_s
-        while (name := self.leader()) is None:
-            if time.monotonic() > deadline:
-                raise NodeFailed(f"no leader after {timeout_s} s")
-            time.sleep(POLL_SECONDS)
-        return name
-
-    def _can_respond(self, name: str) -> bool:
-        """A paused node's kernel still accepts connections, so a request would wait for its whole timeout."""
-        return self.alive(name) and name not in self._paused
 
     def _signal(self, name: str, number: signal.Signals) -> None:
         if self.alive(name):

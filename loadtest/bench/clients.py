@@ -18,8 +18,9 @@ from pathlib import Path
 
 import uvloop
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.http.listeners import raise_open_files_limit
+from tests.support.local_cluster import LocalCluster
 
 WRITERS = 200
 OPENING_MAX = 64  # watches that are opened at once

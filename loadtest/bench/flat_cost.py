@@ -21,10 +21,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from loadtest.bench.processes import cpu_seconds, take_peak_bytes
 from loadtest.bench.results import markdown
 from raftkv.client import SyncClient
+from tests.support.local_cluster import LocalCluster
 
 VALUE_BYTES = 20_000
 KEY_COUNTS = (2_000, 20_000)  # 40 MB and 400 MB

@@ -25,10 +25,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from loadtest.bench.clusters import Cluster, Etcd, Raftkv, running
 from loadtest.bench.processes import CAN_MEASURE, cpu_seconds, die_with_parent, memory_bytes
 from loadtest.bench.programs import Unavailable
+from tests.support.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "loadtest"

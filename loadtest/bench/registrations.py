@@ -21,8 +21,9 @@ from pathlib import Path
 
 import uvloop
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import Client, Registration
+from tests.support.local_cluster import LocalCluster
 
 PREFIX = "services/"
 TTL_S = 10.0

@@ -20,11 +20,12 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from loadtest.bench.flat_cost import connect, pid_of, proc_field, request, status
 from loadtest.bench.processes import with_children
 from loadtest.bench.results import markdown
 from raftkv.client import LineResult, SyncClient
+from tests.support.local_cluster import LocalCluster
 
 CEPH_SCRIPT = Path(__file__).parents[2] / "scripts" / "ceph-dev.sh"
 MIB, GIB = 1 << 20, 1 << 30

@@ -23,13 +23,14 @@ from pathlib import Path
 
 import click
 
-from cluster.local import LocalCluster, NodeFailed, find_base_port
+from cluster.local import NodeFailed, find_base_port
 from raftkv.backup.reading.recovery import Target, recover
 from raftkv.kv.machine import Machine
 from raftkv.restore.restore import open_store
 from tests.campaigns.backup_restore import wait_archived
 from tests.campaigns.plain_http import Connection, NoResponse, NotSent
 from tests.campaigns.stores import new_store, store_option
+from tests.support.local_cluster import LocalCluster
 
 INTERVAL_S = 1.0  # `--archive-interval`
 WRITERS = 32

@@ -25,10 +25,11 @@ from typing import Any
 
 import click
 
-from cluster.local import LocalCluster, NodeFailed, find_base_port
+from cluster.local import NodeFailed, find_base_port
 from raftkv.client import LineResult, SyncClient
 from tests.campaigns.packages import Package, lines_of, packages_of, read_index
 from tests.campaigns.stores import ceph_is_installed, new_store
+from tests.support.local_cluster import LocalCluster
 
 COMMAND_SECONDS_MAX = 900.0
 CLIENT_SECONDS_MAX = 60.0

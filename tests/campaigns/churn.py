@@ -17,7 +17,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from cluster.local import LocalCluster
 from raftkv.client import ClientError, SyncClient
 from tests.campaigns.nemesis import (
     CALM_SECONDS,
@@ -30,6 +29,7 @@ from tests.campaigns.nemesis import (
     campaign,
 )
 from tests.campaigns.network import Network
+from tests.support.local_cluster import LocalCluster
 
 FOUNDERS, SPARES = 3, 2
 VOTERS_MIN = 3  # a smaller cluster survives neither a partition nor a replacement

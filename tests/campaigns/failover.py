@@ -23,9 +23,9 @@ from typing import Any
 import asyncpg
 import click
 
-from cluster.local import LocalCluster
 from tests.campaigns.network import Network, both_ways
 from tests.campaigns.postgres import PORT, Databases, databases_on_raftkv, patroni_release, unavailable
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 WRITERS = 4

@@ -27,7 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import Client
 from tests.campaigns.network import Network
 from tests.chart.rendering import CHART, objects, one
@@ -36,6 +36,7 @@ from tests.documentation.walk import section
 from tests.kubernetes import control_plane, machines, missing, program
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.machines import Failed, Machines, run, save_images, wait_until
+from tests.support.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 KILL_INTERVAL_S = 20.0

@@ -30,9 +30,10 @@ from pathlib import Path
 
 import click
 
-from cluster.local import LocalCluster, NodeFailed, find_base_port
+from cluster.local import NodeFailed, find_base_port
 from tests.campaigns.backup_restore import wait_archived
 from tests.campaigns.plain_http import Connection, NoResponse, NotSent
+from tests.support.local_cluster import LocalCluster
 
 MIB = 1 << 20
 NAMES = ("n1", "n2", "n3")

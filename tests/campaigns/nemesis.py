@@ -29,7 +29,7 @@ from typing import Literal, TypeVar, assert_never
 
 import click
 
-from cluster.local import LocalCluster, NodeFailed, find_base_port
+from cluster.local import NodeFailed, find_base_port
 from cluster.local.nodes import NO_RESPONSE
 from tests.campaigns import network
 from tests.campaigns.network import Link, Network, both_ways
@@ -40,6 +40,7 @@ from tests.deployed.recovery import check_recovery
 from tests.model.checker import check
 from tests.model.history import Violation
 from tests.support.certificates import reissue
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled
 
 Kind = Literal[

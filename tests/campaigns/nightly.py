@@ -31,9 +31,10 @@ import click
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import ClientError, SyncClient
 from tests.campaigns.stores import new_store, store_option
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 
 KEYS = 500

@@ -24,7 +24,8 @@ from pathlib import Path
 import click
 import msgspec
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
+from tests.support.local_cluster import LocalCluster
 
 KILLS = 2
 END_OF_RECORD = b"\n\n"

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from tests.campaigns.network import Network
 from tests.campaigns.runbook_operator import SITE, STEP_S, Operator
 from tests.chart.rendering import CHART, objects
@@ -25,6 +25,7 @@ from tests.kubernetes import SEARCH_PATH, machines
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.images import save_uncompiled_images
 from tests.support.authorities import download_environment
+from tests.support.local_cluster import LocalCluster
 
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 VALUES = {

@@ -20,9 +20,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from cluster.local import LocalCluster, get
+from cluster.local import get
 from tests.campaigns import network
 from tests.campaigns.network import Network
+from tests.support.local_cluster import LocalCluster
 
 PORT = 5432
 REST_PORT = 8008

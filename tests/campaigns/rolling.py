@@ -21,11 +21,12 @@ from pathlib import Path
 
 import click
 
-from cluster.local import LocalCluster, NodeFailed, find_base_port
+from cluster.local import NodeFailed, find_base_port
 from tests.campaigns.plain_http import Connection, NoResponse, NotSent, Response
 from tests.campaigns.traffic import PatientTraffic
 from tests.model.history import Call, Violation
 from tests.model.protocol import address_of
+from tests.support.local_cluster import LocalCluster
 
 CLIENTS = 12
 BETWEEN_SECONDS = 1.0  # load with all nodes healthy between two restarts

@@ -41,11 +41,12 @@ from typing import NamedTuple
 
 import uvloop
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from loadtest.bench.processes import die_with_parent
 from raftkv.client import SyncClient
 from tests.campaigns.attacks import ATTACKS, MIB
 from tests.campaigns.flood import resident_bytes
+from tests.support.local_cluster import LocalCluster
 
 RATE_KEPT_MIN = 0.8
 P99_TIMES_MAX = 2.0

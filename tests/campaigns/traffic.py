@@ -12,7 +12,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 
-from cluster.local import LocalCluster
 from raftkv.config.limits import Limits
 from raftkv.net.tls.contexts import client_context
 from tests.model.checker import check
@@ -21,6 +20,7 @@ from tests.model.library import PipeliningClient
 from tests.model.patient import PatientClient, derive_log
 from tests.model.store import EVERYTHING, Get, Put, Range
 from tests.model.workload import Auditor, KeyClient, LeakChecker, Role, Session, Watcher, Workload, succeeded
+from tests.support.local_cluster import LocalCluster
 
 ROLES: dict[type[Role], int] = {KeyClient: 8, Watcher: 4, Session: 4, PipeliningClient: 1}
 LIVE_SECONDS_MAX = 120.0  # After the faults. It only guards against a hang, since the machine may be busy.

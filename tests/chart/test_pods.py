@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns.network import HUB_ADDRESS
 from tests.chart.pods import Namespace
 from tests.chart.rendering import NAME
 from tests.support.ceph import running_ceph
+from tests.support.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.needs("namespaces")
 

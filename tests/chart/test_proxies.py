@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.etcd.methods import WATCH, methods
 from raftkv.client import SyncClient
 from tests.chart.example_values import VALUES
 from tests.chart.rendering import Object, objects
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 

@@ -9,9 +9,10 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from raftkv.errors import READMIT
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 DATA = {f"kept/{number}": b"value %d" % number for number in range(5)}

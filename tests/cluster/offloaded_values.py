@@ -11,8 +11,9 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 LARGE = random.Random(0).randbytes((4 << 20) + 5)

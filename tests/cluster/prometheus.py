@@ -12,7 +12,8 @@ from urllib.parse import quote
 
 import yaml
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 from tests.unit.cluster.alert_rules import MONITORING
 

@@ -16,12 +16,13 @@ from urllib.parse import urlsplit
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.backup.buckets.bucket import RECORD, Bucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.client import SyncClient
 from tests.cluster.manual import quoted
 from tests.cluster.offloaded_values import command
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 LARGE_BYTES = (64 << 10) + 1

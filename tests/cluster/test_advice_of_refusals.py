@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from cluster.private_files import write_private
 from tests.cluster.advice import Operator, operating
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 
 advice = pytest.mark.advice

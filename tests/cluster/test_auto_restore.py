@@ -9,10 +9,11 @@ from functools import partial
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from cluster.local.data_directory import resolve_settings
 from raftkv.client import SyncClient
 from raftkv.node.peers.identity import load_or_create
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 LARGE = b"large" * 20_000

@@ -15,8 +15,9 @@ from click.testing import CliRunner
 from cluster.backups.freshness import ChosenNode
 from cluster.cli import cli
 from cluster.commands.backups import backup
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
+from tests.support.local_cluster import LocalCluster
 from tests.support.needs import find_program
 from tests.support.waiting import HANG_S, wait_until
 

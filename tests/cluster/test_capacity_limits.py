@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient, Unavailable
+from tests.support.local_cluster import LocalCluster
 
 QUOTA = 200_000
 

@@ -19,12 +19,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.client import BadRequest, NotFound, PreconditionFailed, SyncClient
 from tests.cluster.commands import run_bytes
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled
 
 LINES = 20_000

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
+from tests.support.local_cluster import LocalCluster
 
 VALUES = {"small": bytes(range(256)) * 4, "large": os.urandom(1 << 20)}
 

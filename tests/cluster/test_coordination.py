@@ -11,9 +11,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import Change, Client, LockHeld, LockLost, NotFound
 from tests.campaigns.plain_http import Connection
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled
 
 TIMEOUT_S = 60.0

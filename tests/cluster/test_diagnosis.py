@@ -17,10 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import NotFound, SyncClient
 from tests.cluster.commands import run_text
 from tests.releases.workload.rest import fetch
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 

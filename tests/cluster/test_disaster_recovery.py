@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port, get
+from cluster.local import find_base_port, get
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.lineage import mark_copy
 from raftkv.client import SyncClient
@@ -27,6 +27,7 @@ from tests.cluster.detached import (
     port,  # noqa: F401 (`port` is a fixture)
 )
 from tests.cluster.store_site import running
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 from tests.unit.backup_samples import CLUSTER, TIME_MS, Source
 from tests.unit.cluster.commands.running import run

@@ -6,9 +6,10 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.cluster.commands import run_text
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 VALUE = b"nobody reads this on a disk"

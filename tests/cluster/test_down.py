@@ -16,11 +16,12 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.commands.setup.up import _warn_of_other_cluster
-from cluster.local import LocalCluster, get, port_is_free, ports_of, processes
+from cluster.local import get, port_is_free, ports_of, processes
 from cluster.local.backup_settings import BackupSettings, local_store_variables, save_backups
 from cluster.local.layout import Layout
 from tests.cluster.detached import DATA, UP, detach, down, port
 from tests.cluster.foreground import Up, alive, pid_of, refused
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 
 __all__ = ["port"]

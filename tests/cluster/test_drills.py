@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 
 from cluster.backups import drill
-from cluster.local import LocalCluster, find_base_port, get
+from cluster.local import find_base_port, get
 from raftkv.access.secret import COST, without_password
 from raftkv.backup.reading.recovery import Target
 from raftkv.client import SyncClient
 from raftkv.kv.operations import CreateToken, Put
 from raftkv.kv.operations.users import AddUser, GrantRole, SwitchAuth
 from raftkv.kv.tokens import ROOT, TOKENS_MAX, Grant, Token
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 from tests.unit.restore.backups import Backup
 

@@ -2,10 +2,11 @@
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.client import SyncClient
 from raftkv.restore.restore import open_store
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 
 TOKEN = f"rkv_{'a' * 12}_{'b' * 48}"

@@ -16,11 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import ClientError, SyncClient
 from raftkv.errors import JournalFailed
 from raftkv.node.data_directory import DataDirectory
 from raftkv.storage.encryption import NOT_ENCRYPTED
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 from tests.unit.server.pipes import fill
 

@@ -18,9 +18,10 @@ from typing import Any
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port, get
+from cluster.local import find_base_port, get
 from raftkv.client import SyncClient
 from tests.campaigns.flood import resident_bytes
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 ATTACKER = "127.0.0.66"

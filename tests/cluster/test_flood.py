@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns.flood import flooding, resident_bytes
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 IDLE, DRIPPING = 100, 50

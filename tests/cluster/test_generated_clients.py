@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
+from tests.support.local_cluster import LocalCluster
 
 PROGRAMS = Path(__file__).with_name("generated_clients")
 MANUAL = Path(__file__).parents[2] / "docs/guide/other-languages.md"

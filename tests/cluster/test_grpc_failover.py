@@ -12,11 +12,11 @@ from threading import Event
 import grpc
 import pytest
 
-from cluster.local import LocalCluster
 from raftkv.api.etcd import messages_pb2 as pb
 from raftkv.api.etcd.methods import HEALTH_WATCH, PUT, RANGE
 from tests.campaigns.network import Network, both_ways
 from tests.etcd.grpc_policies import QUORUM, RETRYING_WRITES
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 pytestmark = pytest.mark.needs("namespaces")

@@ -21,7 +21,7 @@ from random import Random
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from tests.campaigns.network import HUB_ADDRESS, Network, both_ways
 from tests.campaigns.plain_http import Connection
 from tests.campaigns.traffic import PatientTraffic
@@ -30,6 +30,7 @@ from tests.model.patient import PatientClient
 from tests.model.protocol import address_of
 from tests.model.store import Append, Get, Put, Range
 from tests.model.workload import KEYS, succeeded
+from tests.support.local_cluster import LocalCluster
 from tests.support.needs import has
 
 WORK_SECONDS = 4.0

@@ -4,9 +4,10 @@ import io
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import BadRequest, SyncClient
 from tests.contract.large_values import THREE_PARTS
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled, wait_until
 from tests.unit.cluster.commands.running import run
 

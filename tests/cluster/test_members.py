@@ -19,12 +19,13 @@ from typing import Any
 
 import pytest
 
-from cluster.local import PORTS_PER_NODE, LocalCluster, find_base_port
+from cluster.local import PORTS_PER_NODE, find_base_port
 from raftkv.client import SyncClient
 from raftkv.model import Identity, Member, Membership
 from raftkv.node.peers.admission import AdmissionState
 from raftkv.node.peers.transport import split_address
 from tests.cluster.advice import operating
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled, wait_until
 from tests.unit.raft_port import BarePeer
 

@@ -15,10 +15,11 @@ import pytest
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import Put, SyncClient
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from tests.cluster.prometheus import Prometheus
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 from tests.unit.cluster.alert_rules import MONITORING, RULES
 

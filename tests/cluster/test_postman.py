@@ -16,9 +16,10 @@ from urllib.parse import unquote
 import pytest
 from jsonschema import Draft202012Validator
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.pipeline.router import match
 from raftkv.api.rest.openapi import document
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled
 from tests.unit.loadtest.collection import ALL
 

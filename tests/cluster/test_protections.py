@@ -5,8 +5,9 @@ import shutil
 import subprocess
 import sys
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 from tests.unit.cluster.commands.running import run as invoke
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.backup.buckets.rados import Location, RadosBucket
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -19,6 +19,7 @@ from raftkv.client import ClientError, SyncClient
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.storage.snapshot.loader import verify
 from tests.support.ceph import Ceph
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 STORE_TIMEOUT_S = 15.0  # duration of a call to an unresponsive Ceph

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from raftkv.node.salvage import read_salvaged
 from tests.cluster.commands import run_text
+from tests.support.local_cluster import LocalCluster
 
 
 @pytest.fixture

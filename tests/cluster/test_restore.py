@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port, get
+from cluster.local import find_base_port, get
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Target, recover
@@ -27,6 +27,7 @@ from raftkv.storage.snapshot.directory import DirectoryStore
 from tests.campaigns import backup_restore, packages
 from tests.cluster.commands import run_text
 from tests.support.ceph import Ceph
+from tests.support.local_cluster import LocalCluster
 from tests.support.s3 import S3Server
 from tests.unit.backup_samples import open_snapshots
 from tests.unit.snapshot_samples import publish, random_machine

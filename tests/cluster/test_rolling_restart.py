@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from tests.campaigns.rolling import Rolling
+from tests.support.local_cluster import LocalCluster
 
 
 # tests/releases/test_mixed_cluster.py restarts nodes that don't drain.

@@ -19,7 +19,8 @@ from schemathesis import Case
 from schemathesis.core.result import Ok
 from schemathesis.schemas import APIOperation
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 EXAMPLES = 5  # per operation

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from cluster.diagnosis.old_members import ask_old_members
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.model import Member
 from raftkv.node.copies import Original, load_original, mark_as_copy
 from tests.deployed.cluster import STEADY, DeployedCluster, deployed
 from tests.documentation.examples import sections
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled, wait_until
 
 DOCS = Path(__file__).parents[2] / "docs"

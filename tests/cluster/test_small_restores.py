@@ -12,10 +12,11 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns import backup_restore
 from tests.cluster.commands import run_text
+from tests.support.local_cluster import LocalCluster
 
 KEYS = 300
 

@@ -21,7 +21,7 @@ from click.testing import CliRunner
 
 from cluster.backups.comparison import items_of
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import BackupHistory, Target, recover
@@ -31,6 +31,7 @@ from raftkv.client import ClientError, SyncClient
 from raftkv.model import Item
 from tests.cluster.offloaded_values import command
 from tests.cluster.store_site import LARGE_BYTES, SMALL_QUOTA, Site, running, under_writes
+from tests.support.local_cluster import LocalCluster
 from tests.support.volumes import Volume
 from tests.support.waiting import wait_settled, wait_until
 

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from cluster.certificate_authority import Authority
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import Client, SyncClient, Unavailable, tls_context
 from raftkv.model import Identity
 from raftkv.node.peers.admission import AdmissionState
@@ -30,6 +30,7 @@ from raftkv.node.peers.handshake import Dialer, Established, Rejected, Send
 from raftkv.system.build import VERSION
 from tests.cluster.commands import run_bytes
 from tests.support.certificates import Certificates, old_tls
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 RESPONSES_MIN = 21  # the minimum for a meaningful run

@@ -20,10 +20,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import BadRequest, Get, SyncClient
 from raftkv.client.responses import ClientError
 from tests.support.issuer import SUBJECT, Issuer, running
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled, wait_until
 
 

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from cluster.local.nodes import get
 from raftkv.client import ClientError, SyncClient
 from raftkv.raft.core.election_timer import Timing
 from tests.cluster.advice import operating
 from tests.support.certificates import reissue
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 

@@ -18,11 +18,12 @@ from random import Random
 
 import pytest
 
-from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
+from cluster.local import NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
 from cluster.local.nodes import Reply
 from cluster.local.supervisor import Announcer, NodeSupervisor, cause_of
 from raftkv.client import SyncClient
 from tests.cluster.foreground import Up, alive, pid_of, refused, wait_until
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 NAMES = ("n1", "n2", "n3")

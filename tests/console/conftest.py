@@ -12,9 +12,10 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page, expect
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.console.browser import chromium
+from tests.support.local_cluster import LocalCluster
 
 DEADLINE_MS = 120_000
 LIMITS = json.dumps({"requests": 50, "timeout": "2s"}, indent=2)

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
+from tests.support.local_cluster import LocalCluster
 
 
 @pytest.fixture(scope="module")

@@ -8,10 +8,11 @@ import pytest
 import requests
 from playwright.sync_api import expect
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.console.conftest import OpenPage
 from tests.deployed.proxy import compressing_proxy
+from tests.support.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.needs("nginx")
 

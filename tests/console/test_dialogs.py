@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 import pytest
 from playwright.sync_api import expect
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.console.browser import choose_from_menu, sign_in, visit
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 KEY, FOLDER = "keys/d%2Fkey", "keys/d%2F"

@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from tests.console.firefox import firefox
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 UNSAVED = "Your changes are not saved yet."

@@ -7,10 +7,10 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import OpenPage
 from tests.console.editing import edit
+from tests.support.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.soak
 

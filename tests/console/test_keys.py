@@ -7,10 +7,10 @@ import re
 import pytest
 from playwright.sync_api import APIResponse, Route, expect
 
-from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import FROM_NODE, LIMITS, OpenPage
 from tests.console.editing import edit, save
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 CONFLICT = "Another client changed this key"

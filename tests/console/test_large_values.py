@@ -5,9 +5,10 @@ import hashlib
 import pytest
 from playwright.sync_api import expect
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from tests.console.browser import choose_from_menu
 from tests.contract.large_values import LARGE
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.soak

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import expect
 
-from cluster.local import LocalCluster
 from raftkv.client import ClientError, SyncClient
 from tests.console.accessibility import find_violations
 from tests.console.browser import sign_in
 from tests.console.conftest import OpenPage
 from tests.console.guarded import admin, nodes
+from tests.support.local_cluster import LocalCluster
 
 __all__ = ["admin", "nodes"]
 

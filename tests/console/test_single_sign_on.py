@@ -8,12 +8,13 @@ import pytest
 from playwright.sync_api import expect
 
 from cluster.certificate_authority import Authority
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.console.accessibility import find_violations
 from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.console.editing import edit
 from tests.deployed.proxy import nginx
+from tests.support.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("nginx")]
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, Route, expect
 
-from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.accessibility import SCREEN, check_accessibility, find_violations
 from tests.console.conftest import FROM_NODE, OpenPage
+from tests.support.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.soak
 

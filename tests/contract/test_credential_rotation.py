@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster
 from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, credentials, tls_context
 from raftkv.client.credentials import CredentialSource
 from raftkv.client.transport import requests
@@ -21,6 +20,7 @@ from raftkv.client.transport.connections import Connections, NoResponse
 from tests.contract.audit_log import start, stop_and_read_log
 from tests.contract.tokens import install_token, make_token, revoke
 from tests.support.certificates import Certificates
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 from tests.unit.fake_node import Drop, FakeNode, Silence, problem, written
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port, get
+from cluster.local import find_base_port, get
 from raftkv.api.pipeline.telemetry.request_log import RequestLog
 from raftkv.api.pipeline.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
@@ -20,6 +20,7 @@ from raftkv.net.tls.contexts import system_context
 from tests.contract.conftest import EXTERNAL_URL, Node, start_node
 from tests.contract.spans import CALLER, TRACE_ID, TRACEPARENT, Collector, attributes, exporter_for
 from tests.support.certificates import Certificates, authority_without_key_usage
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.skipif(EXTERNAL_URL is not None, reason="needs an in-process node")

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from typing import Any
 
-from cluster.local import LocalCluster
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 Body = bytes | dict[str, Any] | None

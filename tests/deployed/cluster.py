@@ -19,12 +19,13 @@ from subprocess import CompletedProcess
 from typing import Any
 from urllib.parse import quote
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from cluster.private_files import write_private
 from raftkv.client import SyncClient
 from raftkv.config.limits import MIB
 from tests.cluster.commands import run_text
 from tests.deployed.caller import Caller
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_settled
 
 # None of these is the default, so that code which assumes a default fails.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from cluster.local import LocalCluster
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 TOTAL_KIB = 4 << 20

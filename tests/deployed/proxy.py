@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from cluster.local.nodes import get
+from tests.support.local_cluster import LocalCluster
 from tests.support.needs import find_program
 from tests.support.waiting import wait_until
 

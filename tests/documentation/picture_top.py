@@ -18,11 +18,12 @@ from rich.console import Console
 
 from cluster.commands.diagnosis.top import render
 from cluster.diagnosis.activity import Sampler
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from loadtest.bench.cases import Requests
 from loadtest.bench.load import Generator
 from loadtest.bench.programs import go_program
 from raftkv.client import Client
+from tests.support.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 OUTPUT = ROOT / "docs" / "images" / "top.svg"

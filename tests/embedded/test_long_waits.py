@@ -10,9 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import Client, Lock, Unavailable, coordination
 from raftkv.client.transport import requests, sessions
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, until
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.access.secret import new_token
 from raftkv.client import BadRequest, Client, ClientError, SyncClient, Unavailable
 from raftkv.embedded import ConfigError, Fatal, Node
@@ -24,6 +24,7 @@ from raftkv.errors import IdentityRefused, JournalDamaged, JournalLocked
 from raftkv.storage.journal import disk
 from tests.embedded.addresses import members, single_node
 from tests.support.certificates import Certificates
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 
 

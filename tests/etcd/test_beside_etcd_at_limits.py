@@ -8,13 +8,14 @@ from random import Random
 import pytest
 from google.protobuf.message import Message
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.etcd import messages_pb2 as etcd
 from raftkv.api.etcd.errors import Code
 from raftkv.api.etcd.methods import WATCH
 from tests.etcd.comparison import PATHS, Requests, comparable, line
 from tests.etcd.peers import Caller, etcd_cluster
 from tests.etcd.programs import newest
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 pytestmark = pytest.mark.soak

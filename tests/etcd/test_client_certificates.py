@@ -7,7 +7,7 @@ import grpc
 import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.access.certificates import Attestations
 from raftkv.api.etcd import messages_pb2 as pb
 from raftkv.api.etcd.api import etcd_api
@@ -21,6 +21,7 @@ from tests.contract.conftest import start_node
 from tests.contract.plain import Http
 from tests.etcd.peers import Caller
 from tests.support.certificates import Certificates
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")

@@ -8,9 +8,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from tests.etcd.peers import etcd_cluster
 from tests.etcd.programs import newest
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("go")]

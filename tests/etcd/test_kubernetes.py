@@ -13,13 +13,14 @@ from typing import Any
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import BadRequest, Client
 from tests.campaigns.network import Network
 from tests.documentation.walk import START_CLUSTER, Walk
 from tests.kubernetes import SEARCH_PATH
 from tests.kubernetes.control_plane import ADMIN, ControlPlane
 from tests.kubernetes.real_kubectl import check_kubectl
+from tests.support.local_cluster import LocalCluster
 
 EXAMPLE = f"""```sh
 '{Path(__file__).parents[2]}/docs/examples/kube-apiserver.sh'

@@ -8,11 +8,12 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from tests.etcd.peers import real_etcd
 from tests.etcd.programs import newest
 from tests.kubernetes import program
 from tests.kubernetes.control_plane import ControlPlane
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S
 
 pytestmark = [

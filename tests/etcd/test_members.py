@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.etcd import errors
 from raftkv.api.etcd import messages_pb2 as pb
 from raftkv.api.etcd.api import etcd_api
@@ -22,6 +22,7 @@ from raftkv.node.status import leadership_of
 from raftkv.raft.membership import Add, Demote, MembershipPlan, Promote, Redirect, Remove, Reserve, Substitute
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_settled
 
 FREE = "127.0.0.1:9"  # an address that no member has

@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.etcd import messages_pb2 as etcd
 from tests.campaigns.network import Network
 from tests.documentation.walk import PATH, Walk
 from tests.etcd.peers import Caller, real_etcd
+from tests.support.local_cluster import LocalCluster
 
 PAGE = Path(__file__).parents[2] / "docs/etcd/migrate.md"
 TIMEOUT_S = 60.0

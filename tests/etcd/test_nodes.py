@@ -14,8 +14,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import Client, tls_context
+from tests.support.local_cluster import LocalCluster
 
 ETCDCTL = shutil.which("etcdctl")
 TIMEOUT_S = 60.0

@@ -15,8 +15,9 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import PORTS_PER_NODE, LocalCluster, find_base_port
+from cluster.local import PORTS_PER_NODE, find_base_port
 from tests.etcd.peers import real_etcd
+from tests.support.local_cluster import LocalCluster
 from tests.support.needs import find_program
 from tests.support.waiting import wait_until
 

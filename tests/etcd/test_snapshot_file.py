@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.etcd import encoding
 from raftkv.api.etcd import messages_pb2 as pb
 from raftkv.api.etcd.conversions import key_value
@@ -33,6 +33,7 @@ from raftkv.server.main import serve
 from raftkv.system.etcd_directory import reject_unrestored
 from tests.etcd.peers import Caller, real_etcd
 from tests.etcd.snapshot_files import database, etcdctl, machine_of, saved
+from tests.support.local_cluster import LocalCluster
 from tests.support.seeds import sample
 
 KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"

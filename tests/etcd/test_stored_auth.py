@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.access import secret
 from raftkv.api.etcd import errors
 from raftkv.api.etcd import messages_pb2 as pb
@@ -30,6 +30,7 @@ from tests.etcd.users import (
     fast_passwords,  # noqa: F401
     new_user,
 )
+from tests.support.local_cluster import LocalCluster
 
 WRONG_PASSWORD = (Code.INVALID_ARGUMENT, errors.WRONG_PASSWORD)
 LONG_PASSWORD = "ä" * 50  # longer than the 72 bytes that bcrypt reads

@@ -7,13 +7,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.backup.buckets.rados import RadosBucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.reading.recovery import Target, recover
 from raftkv.client import SyncClient
 from tests.cluster.offloaded_values import check_crash_and_restore
 from tests.support.ceph import Ceph
+from tests.support.local_cluster import LocalCluster
 
 
 def log_archive(cluster: LocalCluster) -> dict[str, Any]:

@@ -20,11 +20,11 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cluster.certificate_authority import LOCAL_HOSTS, Authority, Pair
-from cluster.local import LocalCluster
 from cluster.private_files import replace_private, write_private
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.files import ApiFiles, PeerFiles
 from raftkv.net.tls.members import PEER_SUFFIX
+from tests.support.local_cluster import LocalCluster
 
 
 class Certificates:

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
+from tests.support.local_cluster import LocalCluster
 
 MIB = 1 << 20
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from cluster.local import LocalCluster
+    from tests.support.local_cluster import LocalCluster
 
 HANG_S = 300.0  # The limit for any one wait. Only a hang reaches it, even on a busy machine.
 TEST_HANG_S = 3 * HANG_S  # The limit for a whole test. It is longer, so that a wait can report what it lacks.

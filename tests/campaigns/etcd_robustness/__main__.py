@@ -20,13 +20,14 @@ from typing import Any
 import click
 import msgspec
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from loadtest.bench.programs import go_tool
 from raftkv.api.etcd.conversions import signed
 from raftkv.kv import command, operations
 from raftkv.kv.machine import Machine
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.wal import Wal
+from tests.support.local_cluster import LocalCluster
 
 HERE = Path(__file__).parent
 PROGRAM = HERE.parents[2] / "build" / "etcd-robustness"

@@ -15,7 +15,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
+from tests.support.local_cluster import LocalCluster
 
 MODULE = "k8s.io/apiserver@v0.37.2"
 PACKAGE = "pkg/storage/etcd3"

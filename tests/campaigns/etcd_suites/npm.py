@@ -9,8 +9,9 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.api.etcd.services.maintenance import VERSION
+from tests.support.local_cluster import LocalCluster
 
 # Later releases of etcd3 are published without their tests.
 PACKAGES = ("etcd3@1.0.2", "mocha@8", "chai@4", "chai-as-promised@7", "chai-subset@1", "sinon@9")

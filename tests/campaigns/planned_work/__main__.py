@@ -22,11 +22,12 @@ from typing import Any
 
 import click
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from loadtest.bench.programs import go_tool
 from raftkv.client import SyncClient
 from tests.campaigns.planned_work.haproxy import NOTICES_WITHIN_S, Haproxy, haproxy_for
 from tests.campaigns.planned_work.http_load import HttpLoad
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 HERE = Path(__file__).resolve().parent

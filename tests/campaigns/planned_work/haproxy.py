@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from cluster.local.nodes import get
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import wait_until
 
 PROGRAM = shutil.which("haproxy") or "/usr/sbin/haproxy"

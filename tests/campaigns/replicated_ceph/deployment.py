@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
 from raftkv.client import ClientError, SyncClient
 from tests.campaigns.replicated_ceph.ceph import ReplicatedCeph
+from tests.support.local_cluster import LocalCluster
 from tests.support.waiting import HANG_S, wait_until
 
 # The size of a value, by its key's prefix. Only small ones go through the log.

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local import LocalCluster
 from cluster.local.nodes import NO_RESPONSE, Reply
 from tests.campaigns.nemesis import (
     BETWEEN_SECONDS,
@@ -23,6 +22,7 @@ from tests.campaigns.nemesis import (
     victim,
 )
 from tests.campaigns.network import both_ways
+from tests.support.local_cluster import LocalCluster
 
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")

@@ -11,7 +11,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster.local import LocalCluster, find_base_port
+from cluster.local import find_base_port
+from tests.support.local_cluster import LocalCluster
 
 HERE = Path(__file__).parent
 NODES = 3
