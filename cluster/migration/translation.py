@@ -28,15 +28,14 @@ from raftkv.system.etcd_directory import SUFFIX
 # etcd's defaults.
 CLIENT_URL: Final = "http://localhost:2379"
 PEER_URL: Final = "http://localhost:2380"
+STREAMS_MAX: Final = "4294967295"
+QUOTA_BYTES: Final = 2 << 30
+ELECTION_TIMEOUT_MS: Final = "1000"
+AUTH_TOKEN_TTL: Final = "300"
 
 NO_GENERATED_CERTIFICATES = (
     "raftkv does not generate its certificates. Create some, for example with `raftkv init`"
 )
-
-# etcd's defaults.
-STREAMS_MAX: Final = "4294967295"
-QUOTA_BYTES: Final = 2 << 30
-ELECTION_TIMEOUT_MS: Final = "1000"
 
 _USE_DEFAULT: Final = "0"  # In a numeric setting of etcd, 0 selects the default.
 
@@ -53,7 +52,6 @@ _LOG_LEVELS: Final = {"warn": "warning", "panic": "error", "fatal": "error"}
 
 OFF: Final = ("", "false", "f", "0")  # the values of a setting that is turned off, in lower case
 
-AUTH_TOKEN_TTL: Final = "300"  # etcd's default
 
 _REVOKED = "raftkv reads no revocation list, so revoked certificates would work again. Replace the CA"
 _ALLOWED = "raftkv accepts every client certificate of the CA. Use a CA that has signed only the allowed ones"
@@ -93,11 +91,14 @@ def translate(etcd: EtcdSettings, member_list: str | None = None) -> Translation
     `initial-cluster`.
     """
     draft = Draft(etcd)
-    translate_network(draft, member_list)
+    own_peer = _translate_cluster(draft, member_list)
+    _translate_client_port(draft)
+    _translate_peer_port(draft, own_peer)
+    _translate_metrics_port(draft)
     _translate_sign_ins(draft)
     _translate_allow_lists(draft)
     _translate_compaction(draft)
-    translate_tuning(draft)
+    _translate_tuning(draft)
     _report_remaining(draft)
     return draft.result
 
@@ -156,13 +157,6 @@ def _report_remaining(draft: Draft) -> None:
 class _MemberUrls(NamedTuple):
     peer: SplitResult
     client: SplitResult
-
-
-def translate_network(draft: Draft, member_list: str | None) -> None:
-    own_peer = _translate_cluster(draft, member_list)
-    _translate_client_port(draft)
-    _translate_peer_port(draft, own_peer)
-    _translate_metrics_port(draft)
 
 
 def _translate_cluster(draft: Draft, member_list: str | None) -> SplitResult:
@@ -344,7 +338,7 @@ def _is_loopback(url: SplitResult) -> bool:
     return is_loopback(url.hostname or "")
 
 
-def translate_tuning(draft: Draft) -> None:
+def _translate_tuning(draft: Draft) -> None:
     if draft.remaining.get("quota-backend-bytes", _USE_DEFAULT) == _USE_DEFAULT:
         draft.settings["quota_bytes"] = QUOTA_BYTES  # Alerts compare the size with this quota.
     for etcd_flag, setting in _RENAMED.items():
