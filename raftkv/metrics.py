@@ -131,20 +131,12 @@ class Metrics:
         """Adds a function that is asked for its samples at each scrape."""
         self._sources.append(source)
 
-    def request(self, template: str, method: str, status: int, seconds: float) -> None:
-        """Counts a finished request."""
-        self.times(template, method).add(status, seconds)
-
     def times(self, template: str, method: str) -> RequestTimes:
         """Returns the route's counters, which a frequent caller can cache."""
         times = self.requests.get((template, method))
         if times is None:
             times = self.requests[template, method] = RequestTimes()
         return times
-
-    def text(self) -> bytes:
-        """Renders the Prometheus text format."""
-        return b"".join(self.parts())
 
     def parts(self, without: tuple[str, ...] = ()) -> Iterator[bytes]:
         """Renders the text in short parts, 10 ms in total. Counters may change between parts. Metrics whose

@@ -100,8 +100,10 @@ def test_every_alarm_has_a_remedy() -> None:
 @pytest.mark.parametrize(("status", "failures"), [(200, 0), (412, 0), (429, 1), (431, 0), (500, 1), (507, 1)])
 def test_the_charts_can_tell_failed_writes_from_served_ones(status: int, failures: int) -> None:
     metrics = Metrics(process=False)
-    metrics.request("/v1/kv/{key}", "PUT", status, 0.002)
-    assert b'raftkv_key_failure_seconds_bucket{kind="write",le="0.0025"} %d.0' % failures in metrics.text()
+    metrics.times("/v1/kv/{key}", "PUT").add(status, 0.002)
+    assert b'raftkv_key_failure_seconds_bucket{kind="write",le="0.0025"} %d.0' % failures in b"".join(
+        metrics.parts()
+    )
 
 
 def test_scripts_never_insert_text_as_markup() -> None:

@@ -11,7 +11,7 @@ def test_a_scrape_of_many_routes_is_rendered_in_small_parts() -> None:
     """Rendering a part blocks all other requests on the node."""
     metrics = Metrics(process=False)
     for number in range(50):
-        metrics.request(f"/{number}", "GET", 200, 0.1)
+        metrics.times(f"/{number}", "GET").add(200, 0.1)
     parts = list(metrics.parts())
     assert len(parts) > 50
     assert max(len(part.splitlines()) for part in parts) < 100

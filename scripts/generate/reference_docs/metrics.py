@@ -49,7 +49,7 @@ def metrics() -> list[Metric]:
 def _built_in() -> Iterator[Metric]:
     """Yields the metrics that the registry adds itself."""
     registry = Metrics(process=False)
-    registry.request("/", "GET", 200, 0.0)
+    registry.times("/", "GET").add(200, 0.0)
     for family in registry.collect():
         name = family.name + "_total" * (family.type == "counter")
         labels = tuple(label for label in family.samples[0].labels if label != "le")

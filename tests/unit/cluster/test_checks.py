@@ -64,7 +64,7 @@ def readings(**changed: float) -> Readings:
             Distribution("loop_late_seconds", "", histograms["late"]),
         ]
     )
-    return Readings(metrics.text().decode(), 1.0)
+    return Readings(b"".join(metrics.parts()).decode(), 1.0)
 
 
 def test_healthy_node_passes_all_checks() -> None:
