@@ -1,7 +1,7 @@
 """A local cluster of real `raftkv serve` processes.
 
 layout.py           the nodes' names, addresses and files
-nodes.py            starts, stops, kills, pauses and queries the nodes, and creates their credentials
+nodes.py            starts, stops and queries the nodes, and creates their credentials
 supervisor.py       restarts the nodes of `raftkv up`, and tells its user what they do
 background.py       moves `raftkv up --detach` into the background
 processes.py        finds and stops the processes of a data directory, for `raftkv down`
