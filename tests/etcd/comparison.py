@@ -17,7 +17,7 @@ ENDS = (b"", b"", b"\0", b"a0", b"b", b"a/2", b"\xff\xff")
 VALUES = (b"", b"1", b"2", b"three", b"\0\xff")
 LEASES = (7, 8, -9)
 HUGE = (1 << 63) - 1
-PATHS = {method.request: (method.path, f"/v3{method.json[0]}") for method in methods() if method.json}
+PATHS = {method.request: (method.path, f"/v3{method.json.split()[0]}") for method in methods() if method.json}
 
 
 class Requests:

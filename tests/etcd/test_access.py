@@ -126,7 +126,9 @@ STREAMS: list[tuple[str, str, Any, tuple[Need, ...]]] = [
 def test_every_path_is_in_the_table() -> None:
     """Every method has its own access rule and a test case, under any of its paths."""
     assert {name for name, _, _ in CASES} == BY_NAME.keys()
-    cases = {path for method in BY_NAME.values() for path in (method.path, *_json_paths(*method.json))}
+    cases = {
+        path for method in BY_NAME.values() for path in (method.path, *_json_paths(*method.json.split()))
+    }
     cases |= {path for called, json, _, _ in STREAMS for path in (called, *_json_paths(json))}
     routes = {route.template: route for route, _ in etcd_api().handlers}
     unprotected = {"/version", *(route.template for route, _ in probes.handlers())}
@@ -140,7 +142,11 @@ def test_every_path_is_in_the_table() -> None:
     }
     assert {path for path, route in routes.items() if route.access == "open"} == {
         *unprotected,
-        *(path for name in OPEN_METHODS for path in (BY_NAME[name].path, *_json_paths(*BY_NAME[name].json))),
+        *(
+            path
+            for name in OPEN_METHODS
+            for path in (BY_NAME[name].path, *_json_paths(*BY_NAME[name].json.split()))
+        ),
     }
 
 
@@ -180,7 +186,7 @@ async def test_every_method_by_every_caller(name: str) -> None:
         if (isinstance(response, tuple) and response[0] == Code.PERMISSION_DENIED) is allowed:
             wrong.append((method, request, allowed, response))
         if not (allowed and method in HOLDS):
-            for path in spec.json:
+            for path in spec.json.split():
                 json_response = await caller.call_json(f"/v3{path}", request)
                 denied = json_response.get("code") == Code.PERMISSION_DENIED
                 if denied is allowed:
@@ -210,7 +216,7 @@ async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.Mon
     async def handler(request: Request, message: etcd.RangeRequest) -> etcd.RangeResponse:
         return etcd.RangeResponse()
 
-    new = Method("etcdserverpb.KV", "New", ("/kv/new",), etcd.RangeRequest, handler)
+    new = Method("etcdserverpb.New", "Range", "/kv/new", handler)
     for result in (gateway, grpc):
         monkeypatch.setattr(result, "methods", lambda: (*methods(), new))
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())

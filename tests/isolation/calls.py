@@ -48,7 +48,12 @@ RPCS = {
     "rpc" + re.sub("[A-Z]", r"_\g<0>", rpc.path.rpartition("/")[2]).lower(): rpc
     for rpc in (
         *(
-            Rpc(each.path, each.json, each.request, getattr(pb, f"{each.name}Response", each.response))
+            Rpc(
+                each.path,
+                tuple(each.json.split()),
+                each.request,
+                getattr(pb, f"{each.name}Response", each.response),
+            )
             for each in methods()
         ),
         Rpc(WATCH, ("/watch",), pb.WatchRequest, pb.WatchResponse),

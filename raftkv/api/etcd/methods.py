@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from functools import cached_property
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -45,7 +46,7 @@ Planner = Callable[[Request, Any], RequestPlan | None]
 Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Method:
     """One of etcd's methods, and the functions that serve it.
 
@@ -56,22 +57,31 @@ class Method:
 
     service: str
     name: str
-    json: tuple[str, ...]  # its paths in the gateway, below `/v3`
-    request: type[Message]
+    json: str  # its paths in the gateway, below `/v3` and separated by spaces; "" if it is only for gRPC
     handler: UnaryHandler | None
     effect: Effect = "read"  # "read", "write", or "node" if it does neither to the keys
     access: Access = "nobody"
     streams: bool = False  # Over gRPC it takes a stream of requests, and responds to each.
     plan: Planner | None = None
     responses: Responses | None = None
-    # Calling it switches the cluster to a longer history retention, since etcd clients expect revisions to
-    # remain until they compact them.
-    keeps_history: bool = False
+
+    @cached_property
+    def request(self) -> type[Message]:
+        name = self.name
+        message = f"Auth{name.removeprefix('Auth')}" if self.service == AUTH else _MESSAGES.get(name, name)
+        kind: type[Message] = getattr(pb, f"{message}Request")
+        return kind
 
     @property
     def response(self) -> type[Message]:
         kind: type[Message] = getattr(pb, self.request.__name__.replace("Request", "Response"))
         return kind
+
+    @cached_property
+    def keeps_history(self) -> bool:
+        """Whether calling it switches the cluster to a longer history retention, since etcd clients expect
+        revisions to remain until they compact them."""
+        return self.effect == "write" and self.service == KV
 
     @property
     def takes_idempotency_key(self) -> bool:
@@ -83,119 +93,91 @@ class Method:
         return f"/{self.service}/{self.name}"
 
 
-class _Row(NamedTuple):
-    """The fields of a `Method` that don't follow from its name. `json` has spaces between its paths, and is
-    empty if the method is served only over gRPC."""
-
-    name: str
-    json: str
-    handler: UnaryHandler | None
-    effect: Effect
-    access: Access
-    plan: Planner | None = None
-    responses: Responses | None = None
-    streams: bool = False
-
-
-_ROWS: Final[dict[str, tuple[_Row, ...]]] = {
-    KV: (
-        _Row("Range", "/kv/range", ranges.read_range, "read", "operations", plan=keys.plan_get),
-        _Row("RangeStream", "", None, "read", "operations", responses=ranges.range_stream),
-        _Row("Put", "/kv/put", put_keeping, "write", "operations", plan=keys.plan_put),
-        _Row(
-            "DeleteRange", "/kv/deleterange", keys.delete_range, "write", "operations", plan=keys.plan_delete
-        ),
-        _Row("Txn", "/kv/txn", None, "write", "operations", plan=transactions.plan),
-        _Row("Compact", "/kv/compaction", keys.compact, "write", "cluster"),
+_METHODS: Final = (
+    Method(KV, "Range", "/kv/range", ranges.read_range, "read", "operations", plan=keys.plan_get),
+    Method(KV, "RangeStream", "", None, "read", "operations", responses=ranges.range_stream),
+    Method(KV, "Put", "/kv/put", put_keeping, "write", "operations", plan=keys.plan_put),
+    Method(
+        KV, "DeleteRange", "/kv/deleterange", keys.delete_range, "write", "operations", plan=keys.plan_delete
     ),
-    LEASE: (
-        _Row("LeaseGrant", "/lease/grant", leases.grant, "write", "operations"),
-        _Row("LeaseRevoke", "/lease/revoke /kv/lease/revoke", leases.revoke, "write", "operations"),
-        _Row(
-            "LeaseKeepAlive",
-            "/lease/keepalive",
-            None,
-            "read",
-            "operations",
-            plan=leases.plan_keep_alive,
-            streams=True,
-        ),
-        _Row(
-            "LeaseTimeToLive", "/lease/timetolive /kv/lease/timetolive", leases.time_to_live, "read", "token"
-        ),
-        _Row("LeaseLeases", "/lease/leases /kv/lease/leases", leases.list_leases, "read", "token"),
+    Method(KV, "Txn", "/kv/txn", None, "write", "operations", plan=transactions.plan),
+    Method(KV, "Compact", "/kv/compaction", keys.compact, "write", "cluster"),
+    Method(LEASE, "LeaseGrant", "/lease/grant", leases.grant, "write", "operations"),
+    Method(LEASE, "LeaseRevoke", "/lease/revoke /kv/lease/revoke", leases.revoke, "write", "operations"),
+    Method(
+        LEASE,
+        "LeaseKeepAlive",
+        "/lease/keepalive",
+        None,
+        "read",
+        "operations",
+        plan=leases.plan_keep_alive,
+        streams=True,
     ),
-    LOCK: (
-        _Row("Lock", "/lock/lock", locks.lock, "write", "operations"),
-        _Row("Unlock", "/lock/unlock", locks.unlock, "write", "operations"),
+    Method(
+        LEASE,
+        "LeaseTimeToLive",
+        "/lease/timetolive /kv/lease/timetolive",
+        leases.time_to_live,
+        "read",
+        "token",
     ),
-    ELECTION: (
-        _Row("Campaign", "/election/campaign", locks.campaign, "write", "operations"),
-        _Row("Proclaim", "/election/proclaim", locks.proclaim, "write", "operations"),
-        _Row("Leader", "/election/leader", locks.leader, "read", "operations"),
-        _Row("Resign", "/election/resign", locks.resign, "write", "operations"),
+    Method(LEASE, "LeaseLeases", "/lease/leases /kv/lease/leases", leases.list_leases, "read", "token"),
+    Method(LOCK, "Lock", "/lock/lock", locks.lock, "write", "operations"),
+    Method(LOCK, "Unlock", "/lock/unlock", locks.unlock, "write", "operations"),
+    Method(ELECTION, "Campaign", "/election/campaign", locks.campaign, "write", "operations"),
+    Method(ELECTION, "Proclaim", "/election/proclaim", locks.proclaim, "write", "operations"),
+    Method(ELECTION, "Leader", "/election/leader", locks.leader, "read", "operations"),
+    Method(ELECTION, "Resign", "/election/resign", locks.resign, "write", "operations"),
+    Method(CLUSTER, "MemberList", "/cluster/member/list", members.list_members, "read", "token"),
+    Method(CLUSTER, "MemberAdd", "/cluster/member/add", members.add, "write", "operator"),
+    Method(CLUSTER, "MemberUpdate", "/cluster/member/update", members.update, "write", "operator"),
+    Method(CLUSTER, "MemberRemove", "/cluster/member/remove", members.remove, "write", "operator"),
+    Method(CLUSTER, "MemberPromote", "/cluster/member/promote", members.promote, "write", "operator"),
+    Method(MAINTENANCE, "Status", "/maintenance/status", maintenance.status, "node", "token"),
+    Method(MAINTENANCE, "Defragment", "/maintenance/defragment", maintenance.defragment, "node", "operator"),
+    Method(MAINTENANCE, "Hash", "/maintenance/hash", maintenance.hash_store, "node", "operator"),
+    Method(MAINTENANCE, "HashKV", "/maintenance/hashkv", maintenance.hash_keys, "node", "operator"),
+    Method(
+        MAINTENANCE,
+        "Snapshot",
+        "/maintenance/snapshot",
+        None,
+        "node",
+        "cluster",
+        responses=maintenance.save_snapshot,
     ),
-    CLUSTER: (
-        _Row("MemberList", "/cluster/member/list", members.list_members, "read", "token"),
-        _Row("MemberAdd", "/cluster/member/add", members.add, "write", "operator"),
-        _Row("MemberUpdate", "/cluster/member/update", members.update, "write", "operator"),
-        _Row("MemberRemove", "/cluster/member/remove", members.remove, "write", "operator"),
-        _Row("MemberPromote", "/cluster/member/promote", members.promote, "write", "operator"),
+    Method(
+        MAINTENANCE,
+        "MoveLeader",
+        "/maintenance/transfer-leadership",
+        members.move_leader,
+        "write",
+        "operator",
     ),
-    MAINTENANCE: (
-        _Row("Status", "/maintenance/status", maintenance.status, "node", "token"),
-        _Row("Defragment", "/maintenance/defragment", maintenance.defragment, "node", "operator"),
-        _Row("Hash", "/maintenance/hash", maintenance.hash_store, "node", "operator"),
-        _Row("HashKV", "/maintenance/hashkv", maintenance.hash_keys, "node", "operator"),
-        _Row(
-            "Snapshot", "/maintenance/snapshot", None, "node", "cluster", responses=maintenance.save_snapshot
-        ),
-        _Row("MoveLeader", "/maintenance/transfer-leadership", members.move_leader, "write", "operator"),
-    ),
-    AUTH: (
-        _Row("Authenticate", "/auth/authenticate", auth.authenticate, "node", "open"),
-        _Row("AuthStatus", "/auth/status", auth.status, "node", "open"),
-        _Row("AuthEnable", "/auth/enable", auth.enable, "write", "cluster"),
-        _Row("AuthDisable", "/auth/disable", auth.disable, "write", "cluster"),
-        _Row("UserAdd", "/auth/user/add", auth.add_user, "write", "cluster"),
-        _Row("UserGet", "/auth/user/get", auth.get_user, "read", "token"),
-        _Row("UserList", "/auth/user/list", auth.list_users, "read", "cluster"),
-        _Row("UserDelete", "/auth/user/delete", auth.delete_user, "write", "cluster"),
-        _Row("UserChangePassword", "/auth/user/changepw", auth.change_password, "write", "cluster"),
-        _Row("UserGrantRole", "/auth/user/grant", auth.grant_role, "write", "cluster"),
-        _Row("UserRevokeRole", "/auth/user/revoke", auth.revoke_role, "write", "cluster"),
-        _Row("RoleAdd", "/auth/role/add", auth.add_role, "write", "cluster"),
-        _Row("RoleGet", "/auth/role/get", auth.get_role, "read", "token"),
-        _Row("RoleList", "/auth/role/list", auth.list_roles, "read", "cluster"),
-        _Row("RoleDelete", "/auth/role/delete", auth.delete_role, "write", "cluster"),
-        _Row("RoleGrantPermission", "/auth/role/grant", auth.grant_permission, "write", "cluster"),
-        _Row("RoleRevokePermission", "/auth/role/revoke", auth.revoke_permission, "write", "cluster"),
-    ),
-    HEALTH: (_Row("Check", "", maintenance.check_health, "node", "open"),),
-}
+    Method(AUTH, "Authenticate", "/auth/authenticate", auth.authenticate, "node", "open"),
+    Method(AUTH, "AuthStatus", "/auth/status", auth.status, "node", "open"),
+    Method(AUTH, "AuthEnable", "/auth/enable", auth.enable, "write", "cluster"),
+    Method(AUTH, "AuthDisable", "/auth/disable", auth.disable, "write", "cluster"),
+    Method(AUTH, "UserAdd", "/auth/user/add", auth.add_user, "write", "cluster"),
+    Method(AUTH, "UserGet", "/auth/user/get", auth.get_user, "read", "token"),
+    Method(AUTH, "UserList", "/auth/user/list", auth.list_users, "read", "cluster"),
+    Method(AUTH, "UserDelete", "/auth/user/delete", auth.delete_user, "write", "cluster"),
+    Method(AUTH, "UserChangePassword", "/auth/user/changepw", auth.change_password, "write", "cluster"),
+    Method(AUTH, "UserGrantRole", "/auth/user/grant", auth.grant_role, "write", "cluster"),
+    Method(AUTH, "UserRevokeRole", "/auth/user/revoke", auth.revoke_role, "write", "cluster"),
+    Method(AUTH, "RoleAdd", "/auth/role/add", auth.add_role, "write", "cluster"),
+    Method(AUTH, "RoleGet", "/auth/role/get", auth.get_role, "read", "token"),
+    Method(AUTH, "RoleList", "/auth/role/list", auth.list_roles, "read", "cluster"),
+    Method(AUTH, "RoleDelete", "/auth/role/delete", auth.delete_role, "write", "cluster"),
+    Method(AUTH, "RoleGrantPermission", "/auth/role/grant", auth.grant_permission, "write", "cluster"),
+    Method(AUTH, "RoleRevokePermission", "/auth/role/revoke", auth.revoke_permission, "write", "cluster"),
+    Method(HEALTH, "Check", "", maintenance.check_health, "node", "open"),
+)
 # The request messages that are not named after their method.
 _MESSAGES: Final = {"RangeStream": "Range", "Compact": "Compaction", "Check": "HealthCheck"}
 
 
 def methods() -> tuple[Method, ...]:
     """Returns all methods except `Watch` and `Observe`. Each call creates a new table of alarms."""
-    alarm = _method(MAINTENANCE, _Row("Alarm", "/maintenance/alarm", Alarms().alarm, "read", "token"))
-    return (*(_method(service, row) for service, rows in _ROWS.items() for row in rows), alarm)
-
-
-def _method(service: str, row: _Row) -> Method:
-    name = row.name
-    message = f"Auth{name.removeprefix('Auth')}" if service == AUTH else _MESSAGES.get(name, name)
-    return Method(
-        service,
-        name,
-        json=tuple(row.json.split()),
-        request=getattr(pb, f"{message}Request"),
-        handler=row.handler,
-        effect=row.effect,
-        access=row.access,
-        streams=row.streams,
-        plan=row.plan,
-        responses=row.responses,
-        keeps_history=row.effect == "write" and service == KV,
-    )
+    return (*_METHODS, Method(MAINTENANCE, "Alarm", "/maintenance/alarm", Alarms().alarm, "read", "token"))

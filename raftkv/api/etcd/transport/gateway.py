@@ -50,7 +50,7 @@ def handlers() -> Iterator[tuple[Route, Handler]]:
     for method in methods():
         yield _route(method.path, MESSAGE, method), _message_handler(method)
         in_json = keep_alive if method.streams else partial(_respond_in_json, method)
-        for path in method.json:
+        for path in method.json.split():
             for version in VERSIONS:
                 yield _route(version + path, JSON, method), in_json
     for path in (WATCH, OBSERVE):
