@@ -38,24 +38,6 @@ class _State(Enum):
     OTHER_HISTORY = auto()  # It must not be listed, because members write their uploads to a listed mirror.
 
 
-class _Event(Enum):
-    FORGOTTEN = auto()  # The term, a store or the mirror's contents have changed, so `_Known` is dropped.
-    CAUGHT_UP = auto()
-    DIFFERS = auto()  # A round has found another history.
-    UNAVAILABLE = auto()  # A round has failed because of a store, which may be another one when it is back.
-    ABORTED = auto()  # A round has failed for another reason, which says nothing about the mirror's history.
-
-
-# Every change of the state. An event leaves a state as it is if its row doesn't list that state.
-_TRANSITIONS: Final[dict[_Event, dict[_State, _State]]] = {
-    _Event.FORGOTTEN: dict.fromkeys(_State, _State.UNCONFIRMED),
-    _Event.CAUGHT_UP: dict.fromkeys(_State, _State.CAUGHT_UP),
-    _Event.DIFFERS: dict.fromkeys(_State, _State.OTHER_HISTORY),
-    _Event.UNAVAILABLE: dict.fromkeys(_State, _State.UNCONFIRMED),
-    _Event.ABORTED: {_State.CAUGHT_UP: _State.UNCONFIRMED},
-}
-
-
 @dataclass(slots=True)
 class _Known:
     """What the rounds have found out about the mirror. It lasts until a migration, or a change of the
@@ -126,16 +108,14 @@ class Mirroring:
         except StoreUnavailable as error:
             self._on_unavailable(error)
             raise
-        except Exception:
-            self._on(_Event.ABORTED)
+        except Exception:  # This says nothing about the mirror's history, so OTHER_HISTORY remains.
+            if self._state is _State.CAUGHT_UP:
+                self._state = _State.UNCONFIRMED
             raise
 
-    def _on(self, event: _Event) -> None:
-        self._state = _TRANSITIONS[event].get(self._state, self._state)
-
     def _forget(self) -> None:
-        self._known = None
-        self._on(_Event.FORGOTTEN)
+        """Call this when the term, a store or the mirror's contents have changed."""
+        self._known, self._state = None, _State.UNCONFIRMED
 
     def _on_unavailable(self, error: StoreUnavailable) -> None:
         known = self._known
@@ -147,7 +127,7 @@ class Mirroring:
             # uploaded there, so pruning could not free those. List it once more to find them.
             known.replica.invalidate_listing()
         differs = error.reason == OTHER_HISTORY
-        self._on(_Event.DIFFERS if differs else _Event.UNAVAILABLE)
+        self._state = _State.OTHER_HISTORY if differs else _State.UNCONFIRMED
         self._values.ancestry.on_trouble(self._mirror.url, "differs" if differs else "fails")
         self._values.mirror.on_failed()
 
@@ -173,7 +153,7 @@ class Mirroring:
             await job.call(partial(clear_superseded, self._mirror, cluster))
         known.index = max(compared.copy.last_index, done.copied_index)
         values.mirror.on_caught_up(unmirrored_bytes)
-        self._on(_Event.CAUGHT_UP)
+        self._state = _State.CAUGHT_UP
         self._mirrored_at = began
         return done.has_more
 
