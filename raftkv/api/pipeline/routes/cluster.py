@@ -7,6 +7,23 @@ from raftkv.api.pipeline.routes import codes
 from raftkv.api.pipeline.routes.route import Route, node_route, read_route, write_route
 from raftkv.api.wire.responses import JSON
 
+
+def _change_route(
+    name: str, request_line: str, summary: str, *, body: str | None = None, problems: tuple[str, ...]
+) -> Route:
+    return write_route(
+        name,
+        request_line,
+        summary,
+        {200: "The voters and the quorum size before and after the change."},
+        access="operator",
+        keyed=False,
+        body=body,
+        parameters=(query.DRY_RUN,),
+        problems=(*codes.CHANGE, *problems),
+    )
+
+
 ROUTES: tuple[Route, ...] = (
     node_route(
         "status",
@@ -31,57 +48,37 @@ ROUTES: tuple[Route, ...] = (
         at_leader=True,
         parameters=(query.VIEW,),
     ),
-    write_route(
+    _change_route(
         "add_member",
         "POST /v1/cluster/members",
         "Add a member as a non-voting learner",
-        {200: "The voters and the quorum size before and after the change."},
-        access="operator",
-        keyed=False,
         body=JSON,
-        parameters=(query.DRY_RUN,),
-        problems=(*codes.CHANGE, "member_exists"),
+        problems=("member_exists",),
     ),
-    write_route(
+    _change_route(
         "remove_member",
         "DELETE /v1/cluster/members/{id}",
         "Remove a member. If it is the leader, leadership is transferred first",
-        {200: "The voters and the quorum size before and after the change."},
-        access="operator",
-        keyed=False,
-        parameters=(query.DRY_RUN,),
-        problems=(*codes.CHANGE, "no_such_member", "transfer_failed"),
+        problems=("no_such_member", "transfer_failed"),
     ),
-    write_route(
+    _change_route(
         "promote_member",
         "POST /v1/cluster/members/{id}/promote",
         "Promote a learner to a voter once it has caught up",
-        {200: "The voters and the quorum size before and after the change."},
-        access="operator",
-        keyed=False,
-        parameters=(query.DRY_RUN,),
-        problems=(*codes.CHANGE, "no_such_member", "not_caught_up"),
+        problems=("no_such_member", "not_caught_up"),
     ),
-    write_route(
+    _change_route(
         "demote_member",
         "POST /v1/cluster/members/{id}/demote",
         "Demote a voter to a learner, keeping its data. If it is the leader, leadership is transferred first",
-        {200: "The voters and the quorum size before and after the change."},
-        access="operator",
-        keyed=False,
-        parameters=(query.DRY_RUN,),
-        problems=(*codes.CHANGE, "no_such_member", "transfer_failed"),
+        problems=("no_such_member", "transfer_failed"),
     ),
-    write_route(
+    _change_route(
         "replace_member",
         "POST /v1/cluster/members/{id}/replace",
         "Replace a voter by removing it and then promoting a learner",
-        {200: "The voters and the quorum size before and after the change."},
-        access="operator",
-        keyed=False,
         body=JSON,
-        parameters=(query.DRY_RUN,),
-        problems=(*codes.CHANGE, "no_such_member", "not_caught_up", "transfer_failed"),
+        problems=("no_such_member", "not_caught_up", "transfer_failed"),
     ),
     node_route(
         "transfer_leadership",

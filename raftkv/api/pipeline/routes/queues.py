@@ -6,6 +6,8 @@ router and serve a request on the fast path.
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv.api.pipeline import parameters as query
 from raftkv.api.pipeline.routes import codes
 from raftkv.api.pipeline.routes.route import Route, read_route, write_route
@@ -22,6 +24,9 @@ _CLAIM = (
     _QUEUE,
     Parameter("lease", "lease", "The `lease` of the claimed job. Required."),
     Parameter("token", "integer", "The fencing `token` of the claimed job. Optional only for a release."),
+)
+_claimed_job_route = partial(
+    write_route, access="operations", parameters=_CLAIM, problems=(*codes.WRITE, "lock_lost")
 )
 
 ROUTES: tuple[Route, ...] = (
@@ -52,44 +57,32 @@ ROUTES: tuple[Route, ...] = (
         body=JSON,
         problems=(*codes.WRITE, *codes.OFFLOADED, "over_quota", "lease_exists", "too_many_leases"),
     ),
-    write_route(
+    _claimed_job_route(
         "complete_job",
         "POST /v1/queues/complete",
         "Complete a claimed job, which deletes it",
         {200: "The job is deleted."},
-        access="operations",
-        parameters=_CLAIM,
-        problems=(*codes.WRITE, "lock_lost"),
     ),
-    write_route(
+    _claimed_job_route(
         "next_job",
         "POST /v1/queues/next",
         "Complete a claimed job, and claim the next one if it is ready",
         {200: "The job is deleted. The response has the next job, or null if none was claimed."},
-        access="operations",
-        parameters=_CLAIM,
         body=JSON,
-        problems=(*codes.WRITE, "lock_lost"),
     ),
-    write_route(
+    _claimed_job_route(
         "fail_job",
         "POST /v1/queues/fail",
         "Record a failed attempt, which delays the job or makes it a dead letter",
         {200: "The new state of the job."},
-        access="operations",
-        parameters=_CLAIM,
         body=JSON,
-        problems=(*codes.WRITE, "lock_lost"),
     ),
-    write_route(
+    _claimed_job_route(
         "release_job",
         "POST /v1/queues/release",
         "Return a job that was not started, without counting the attempt",
         {200: "The new state of the job."},
-        access="operations",
-        parameters=_CLAIM,
         body=JSON,
-        problems=(*codes.WRITE, "lock_lost"),
     ),
     read_route(
         "get_queue_stats",
