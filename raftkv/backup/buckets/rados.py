@@ -436,7 +436,7 @@ class Connection:
         self._lock = threading.Lock()  # guards `_handle` and `_connecting`
         self._pid = os.getpid()
         self._handle: _Handle | None = None
-        self._connecting: threading.Thread | None = None  # the last attempt, so that hung ones don't pile up
+        self._connecting: Future[_Handle] | None = None  # the last attempt, so that hung ones don't pile up
 
     @contextlib.contextmanager
     def io(self) -> Iterator[Any]:
@@ -488,40 +488,23 @@ class Connection:
     def _connect(self) -> _Handle:
         """Connects in a thread that can be abandoned, since the binding may hang. The caller holds
         the lock."""
-        if self._connecting is not None and self._connecting.is_alive():
+        if self._connecting is not None and not self._connecting.done():
             raise StoreUnavailable(
                 f"{self._location.url}: an earlier connection attempt is still blocked: is the Ceph monitor "
                 f"up, and does pool {self._location.pool} exist?",
                 reason="timed_out",
             )
-        result: list[_Handle | BaseException] = []
-        abandoned = threading.Event()
-
-        def work() -> None:
-            try:
-                handle = self._open_handle()
-            except BaseException as error:  # noqa: BLE001 (the waiting thread raises it)
-                result.append(error)
-                return
-            result.append(handle)
-            if abandoned.is_set():
-                handle.release(waits=True)
-
-        self._connecting = threading.Thread(target=work, name="raftkv-rados-connect", daemon=True)
-        self._connecting.start()
-        self._connecting.join(CONNECT_S)
-        if not result:
-            abandoned.set()
+        attempt = self._connecting = DaemonExecutor(1, "raftkv-rados-connect").submit(self._open_handle)
+        if not wait([attempt], CONNECT_S).done:
+            attempt.add_done_callback(_release_abandoned)
             raise StoreUnavailable(
                 f"{self._location.url}: no connection within {CONNECT_S:g} s: is the Ceph monitor up?",
                 reason="timed_out",
             )
-        (outcome,) = result
-        if isinstance(outcome, self._rados.Error):
-            self._raise_unavailable(outcome, connecting=True)
-        if isinstance(outcome, BaseException):
-            raise outcome
-        return outcome
+        try:
+            return attempt.result()
+        except self._rados.Error as error:
+            self._raise_unavailable(error, connecting=True)
 
     def _open_handle(self) -> _Handle:
         """Tries the monitors in the configuration first, because an administrator may have pointed it to
@@ -542,6 +525,11 @@ class Connection:
         action = "connecting: " if connecting else ""
         reason, advice, _ = explain(error, self._location, connecting=connecting)
         raise StoreUnavailable(f"{self._location.url}: {action}{advice} [{error}]", reason=reason) from error
+
+
+def _release_abandoned(attempt: Future[_Handle]) -> None:
+    if attempt.exception() is None:
+        attempt.result().release()
 
 
 class _Handle:
