@@ -225,23 +225,18 @@ class Timeline:
             for snapshot in self.catalogue.intact
         ]
 
-    def blocks(self) -> Iterator[Block]:
-        """Yields the whole log in order, without the entries that are known to be lost."""
-        ended = 0
+    @cached_property
+    def all_blocks(self) -> list[Block]:
+        """The whole log in order, without the entries that are known to be lost."""
+        blocks: list[Block] = []
         for chain in self.catalogue.log:
             for part in self._parts(chain):
                 if not self.catalogue.has_lost(part.first, part.last):
-                    earliest_ms, latest_ms = part.bounds_ms
-                    yield Block(
-                        first=part.first,
-                        last=part.last,
-                        earliest_ms=earliest_ms,
-                        latest_ms=latest_ms,
-                        revision=part.revision,
-                        after=ended,
-                        raw_bytes=part.raw_bytes,
+                    after = blocks[-1].last if blocks else 0
+                    blocks.append(
+                        Block(part.first, part.last, *part.bounds_ms, part.revision, after, part.raw_bytes)
                     )
-                    ended = part.last
+        return blocks
 
     def _parts(self, chain: Chain) -> Iterator[Section | ranges.Head]:
         """Yields the sections that are whole, and the ranges of everything else."""
@@ -252,30 +247,22 @@ class Timeline:
                 yield section
         yield from self.log.heads(chain, self.newest)
 
-    def spans(self, blocks: Sequence[Block]) -> list[Span]:
-        """Returns the restorable spans, considering only damage that the catalogue has recorded."""
-        snapshots = self.snapshot_points()
-        offered = spans(blocks, snapshots, BOOTSTRAP_INDEX, self.catalogue.values_floor)
-        for hole in self.catalogue.without_values:
-            offered = list(without(offered, hole, snapshots, blocks))
-        return offered
-
-    @cached_property
-    def all_blocks(self) -> list[Block]:
-        return list(self.blocks())
+    def _readable_spans(self) -> list[Span]:
+        return spans(self.all_blocks, self.snapshot_points(), BOOTSTRAP_INDEX, self.catalogue.values_floor)
 
     @cached_property
     def offered(self) -> list[Span]:
-        return self.spans(self.all_blocks)
+        """The restorable spans, considering only damage that the catalogue has recorded."""
+        offered, snapshots = self._readable_spans(), self.snapshot_points()
+        for hole in self.catalogue.without_values:
+            offered = list(without(offered, hole, snapshots, self.all_blocks))
+        return offered
 
     def is_restorable(self, index: int) -> bool:
         """Whether the state at this index can be restored. Next to states that have lost an offloaded value,
         this accepts more than `offered`, whose spans are shortened to points with a known time.
         """
-        readable = spans(
-            self.all_blocks, self.snapshot_points(), BOOTSTRAP_INDEX, self.catalogue.values_floor
-        )
-        return any(span.covers(index) for span in readable) and not self.lacks_values(index)
+        return any(span.covers(index) for span in self._readable_spans()) and not self.lacks_values(index)
 
     def listed_points(self) -> list[RestorePoint]:
         """Returns the restore points that the status names: its intact snapshots, and the ends of its
@@ -380,8 +367,7 @@ class Timeline:
         outage, because log time stands still without a leader.
         """
         for before, after in pairwise(blocks):
-            is_gap = after.first != before.last + 1
-            if not is_gap or after.first <= last + 1:
+            if not after.follows_gap or after.first <= last + 1:
                 continue
             leaders = self.log.leaders_at(after.first, self.newest)
             # How far each leader's clock was behind an earlier leader's, or how far it was set back.

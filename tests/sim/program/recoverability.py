@@ -93,7 +93,7 @@ class Recoverability:
         if not place.exists:
             return
         history = BackupHistory(self.store_at(place), self._world.cluster)
-        for span in history.spans(list(history.blocks()))[-1:]:
+        for span in history.offered[-1:]:
             for index in (span.end.index, rng.randint(span.begin.index, span.end.index)):
                 if index in self._states:
                     self.promises.append(Promise(place, index))
@@ -104,13 +104,13 @@ class Recoverability:
         history = BackupHistory(self.store_at(place, blocks=True), self._world.cluster)
         catalogue = history.catalogue
         try:
-            blocks = list(history.blocks())
+            blocks = history.all_blocks
             for upload in catalogue.intact:
                 machine = history.state(Target(snapshot=upload.snapshot)).machine
                 if not catalogue.problem_of(upload):
                     self.read_values(machine, place)
-            ends = {moment.index for span in history.spans(blocks) for moment in (span.begin, span.end)}
-            for index in ends.union(self._offered_with_lost_values(history.spans(blocks))):
+            ends = {moment.index for span in history.offered for moment in (span.begin, span.end)}
+            for index in ends.union(self._offered_with_lost_values(history.offered)):
                 self.read_values(history.state(Target(to_index=index)).machine, place)
             heads = [each.head for each in history.log.ranges_after(catalogue, 0, history.newest)]
         except RaftkvError:

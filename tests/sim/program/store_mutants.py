@@ -149,7 +149,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "status-ignores-lost-values",
         "the restorable spans include moments whose values no store has",
-        (Edit(timeline.Timeline, "spans", "self.catalogue.without_values", "()"),),
+        (Edit(timeline, "without", "not hole.overlaps(begin.index, end.index)", "True"),),
         episode="lose_a_value",
         seed=85,
     ),

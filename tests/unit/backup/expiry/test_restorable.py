@@ -36,7 +36,7 @@ def test_a_pinned_snapshot_keeps_only_its_own_objects(tmp_path: Path) -> None:
         (25, 26),
     ]
     history = BackupHistory(source.store, CLUSTER)
-    spans = history.spans(list(history.blocks()))
+    spans = history.offered
     assert [(span.begin.index, span.end.index) for span in spans] == [(8, 8), (20, 31)]
 
 

@@ -98,7 +98,7 @@ def test_no_span_has_a_state_whose_value_is_unreadable(source: Source, holes, of
     catalogue = record(source, *(value(*hole, is_lost=is_lost, number=hole[0]) for hole in holes))
     history = BackupHistory(source.store, CLUSTER)
 
-    assert [(each.begin.index, each.end.index) for each in history.spans(list(history.blocks()))] == offered
+    assert [(each.begin.index, each.end.index) for each in history.offered] == offered
     unoffered = [
         not any(first <= each.index <= last for first, last in offered) for each in catalogue.snapshots
     ]
@@ -114,7 +114,7 @@ def test_a_span_before_a_gap_does_not_resume_at_a_snapshot_after_it(tmp_path: Pa
     record(source, value(10, 11), value(27, 28, number=2))
     history = BackupHistory(source.store, CLUSTER)
 
-    spans = history.spans(list(history.blocks()))
+    spans = history.offered
 
     assert [(each.begin.index, each.end.index) for each in spans] == [(1, 1), (12, 12), (26, 26), (31, 31)]
     assert spans[-1].end.time_ms == spans[-1].begin.time_ms

@@ -17,7 +17,7 @@ def spoil(objects: dict[str, bytes], name: str, how: str) -> None:
 
 def offered(store: BackupStore) -> set[int]:
     history = BackupHistory(store, CLUSTER)
-    spans = history.spans(list(history.blocks()))
+    spans = history.offered
     return {index for span in spans for index in range(span.begin.index, span.end.index + 1)}
 
 

@@ -191,7 +191,7 @@ def test_a_span_does_not_end_before_it_begins(tmp_path: Path) -> None:
     source.publish(31, TIME_MS / 1000 + 40)
     history = BackupHistory(source.store, CLUSTER)
 
-    (span,) = history.spans(list(history.blocks()))
+    (span,) = history.offered
 
     assert span.begin.time_ms == span.end.time_ms == TIME_MS + 40_000
 
