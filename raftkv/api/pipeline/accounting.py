@@ -54,6 +54,13 @@ class Usage:
     waiters: int = 0
     buffer_bytes: int = 0
     requests: int = 0
+    # `usage_by_client` adds the rest from other components. Leases and idempotency keys count cluster-wide.
+    leases: int = 0
+    busy_seconds: float = 0.0  # how long its expensive requests have blocked this node's event loop
+    # The first two count idempotency keys with an `idempotency_ttl`, and the third the memory of all others.
+    idempotency_keys: int = 0
+    idempotency_bytes: int = 0
+    stored_response_bytes: int = 0
 
 
 class ClientAccounting:

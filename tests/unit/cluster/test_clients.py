@@ -6,11 +6,11 @@ from dataclasses import asdict
 from typing import Any
 
 from cluster.diagnosis.clients import ClientLoad, NodeReadings, loads
-from raftkv.api.pipeline.telemetry.usage import ClientUsage
+from raftkv.api.pipeline.accounting import Usage
 
 
 def entry(client: str, **amounts: float) -> dict[str, Any]:
-    return {"client": client, "name": None, **asdict(ClientUsage()), **amounts}
+    return {"client": client, "name": None, **asdict(Usage()), **amounts}
 
 
 def test_what_nodes_hold_adds_up_but_leases_count_once() -> None:

@@ -6,13 +6,13 @@ largest of each kind are exported.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from heapq import nlargest
 from typing import Final, NamedTuple
 
 from raftkv.access.caller import ANYONE
-from raftkv.api.pipeline import accounting
+from raftkv.api.pipeline.accounting import ClientAccounting, Usage
 from raftkv.api.pipeline.scheduler import Scheduler
 from raftkv.kv.machine import Machine
 from raftkv.kv.quotas import Resource
@@ -35,42 +35,22 @@ _HELD: Final = (
 )
 
 
-@dataclass(slots=True)
-class ClientUsage(accounting.Usage):
-    """Adds the usage that other components track. Leases and idempotency keys are counted cluster-wide."""
-
-    leases: int = 0
-    busy_seconds: float = 0.0  # how long its expensive requests have blocked this node's event loop
-    # The first two count idempotency keys with an `idempotency_ttl`, and the third the memory of all others.
-    idempotency_keys: int = 0
-    idempotency_bytes: int = 0
-    stored_response_bytes: int = 0
-
-
-def usage_by_client(
-    machine: Machine, held: accounting.ClientAccounting, scheduler: Scheduler
-) -> dict[str, ClientUsage]:
+def usage_by_client(machine: Machine, held: ClientAccounting, scheduler: Scheduler) -> dict[str, Usage]:
     """Returns the usage of each token or address that has any."""
-    fields = accounting.Usage.__match_args__
-    clients = {
-        client: ClientUsage(*(getattr(usage, name) for name in fields))
-        for client, usage in held.usage().items()
-    }
+    clients = defaultdict(Usage, held.usage())
     for client, count in machine.leases.counts_by_owner().items():
-        clients.setdefault(client, ClientUsage()).leases = count
+        clients[client].leases = count
     for owner, holding in machine.idempotency.long_lived.holdings.items():
-        usage = clients.setdefault(owner or ANYONE.name, ClientUsage())
+        usage = clients[owner or ANYONE.name]
         usage.idempotency_keys, usage.idempotency_bytes = holding
     for owner, held_bytes in machine.idempotency.held_bytes.items():
-        clients.setdefault(owner, ClientUsage()).stored_response_bytes = held_bytes
+        clients[owner].stored_response_bytes = held_bytes
     for client, seconds in scheduler.spent_s.items():
-        clients.setdefault(client, ClientUsage()).busy_seconds = round(seconds, 3)
+        clients[client].busy_seconds = round(seconds, 3)
     return clients
 
 
-def usage_samples(
-    machine: Machine, held: accounting.ClientAccounting, scheduler: Scheduler
-) -> Iterable[Sample]:
+def usage_samples(machine: Machine, held: ClientAccounting, scheduler: Scheduler) -> Iterable[Sample]:
     clients = usage_by_client(machine, held, scheduler)
     for what in _HELD:
         for amount, client in _largest(clients, what):
@@ -92,7 +72,7 @@ def usage_samples(
         yield Sample("owner_quota_limit", "Limits of the 20 most utilized quotas.", float(limit), labels)
 
 
-def _largest(clients: dict[str, ClientUsage], what: str) -> list[tuple[float, str]]:
+def _largest(clients: dict[str, Usage], what: str) -> list[tuple[float, str]]:
     amounts = ((float(getattr(usage, what)), client) for client, usage in clients.items())
     return [(amount, client) for amount, client in nlargest(CLIENTS_MAX, amounts) if amount]
 
@@ -109,7 +89,7 @@ class _Limit(NamedTuple):
     limit: int
 
 
-def _limits(machine: Machine, held: accounting.ClientAccounting) -> Iterator[_Limit]:
+def _limits(machine: Machine, held: ClientAccounting) -> Iterator[_Limit]:
     for prefix, account in machine.quotas.accounts.items():
         if account.quota.bytes is not None:
             yield _Limit(prefix, "bytes", account.used.bytes, account.quota.bytes)
