@@ -47,10 +47,8 @@ class Spans(Protocol):
         the parent context for the other node's span."""
         ...
 
-    def end(self, span: AnySpan, request: CompletedRequest) -> None: ...
-
-    def record(self, request: CompletedRequest) -> None:
-        """Records a request that has just ended and had no `begin`."""
+    def end(self, span: AnySpan, request: CompletedRequest) -> None:
+        """Records a request that has just ended. `span` is None if it had no `begin`."""
         ...
 
 
@@ -77,10 +75,7 @@ class RequestLog:
     def ended(self, request: CompletedRequest, span: AnySpan = None) -> None:
         """Reports a request. `span` is the result of `Spans.begin`, if that was called for it."""
         if self.spans is not None:
-            if span is None:
-                self.spans.record(request)
-            else:
-                self.spans.end(span, request)
+            self.spans.end(span, request)
         slow = request.seconds >= self._slow_s and not request.streamed
         if slow:
             self.slow += 1
@@ -100,7 +95,9 @@ class RequestLog:
 
     def _write(self, request: CompletedRequest) -> None:
         context = trace_context(request.headers)
-        fields = (
+        log.warning(
+            ("request_failed" if _failed(request) else "request_slow")
+            + " request_id=%s method=%s route=%s status=%d code=%s ms=%.1f trace_id=%s left_out=%d",
             request.request_id,
             request.method,
             request.route,
@@ -111,11 +108,6 @@ class RequestLog:
             self._suppressed,
         )
         self._suppressed = 0
-        text = "request_id=%s method=%s route=%s status=%d code=%s ms=%.1f trace_id=%s left_out=%d"
-        if _failed(request):
-            log.warning("request_failed " + text, *fields)
-        else:
-            log.warning("request_slow " + text, *fields)
 
 
 def _failed(request: CompletedRequest) -> bool:

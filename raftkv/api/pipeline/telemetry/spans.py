@@ -76,23 +76,15 @@ class OtlpSpans:
             context.trace_state.to_header(),
         )
 
-    def end(self, span: Span, request: CompletedRequest) -> None:
-        self._fill(span, request)
-        span.end()
-
-    def record(self, request: CompletedRequest) -> None:
-        """Records a request that has just ended and had no `begin`."""
+    def end(self, span: Span | None, request: CompletedRequest) -> None:
         now_ns = time.time_ns()
-        span = self._tracer.start_span(
-            f"{request.method} {request.route}",
-            context=_context(trace_context(request.headers)),
-            kind=SpanKind.SERVER,
-            start_time=now_ns - int(request.seconds * 1e9),
-        )
-        self._fill(span, request)
-        span.end(now_ns)
-
-    def _fill(self, span: Span, request: CompletedRequest) -> None:
+        if span is None:
+            span = self._tracer.start_span(
+                f"{request.method} {request.route}",
+                context=_context(trace_context(request.headers)),
+                kind=SpanKind.SERVER,
+                start_time=now_ns - int(request.seconds * 1e9),
+            )
         if not span.is_recording():
             return
         role, applied_index = self._situation()
@@ -109,6 +101,7 @@ class OtlpSpans:
         )
         if request.status >= 500:
             span.set_status(Status(StatusCode.ERROR))
+        span.end(now_ns)
 
     def close(self) -> None:
         """Sends the remaining spans, for at most `CLOSE_S`. Blocks."""
