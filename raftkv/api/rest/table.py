@@ -20,6 +20,7 @@ from raftkv.api.rest.keyspace import (
     transactions,
     watch,
 )
+from raftkv.raft.membership import Demote, Promote, Remove
 
 
 class Server(watch.Server, multiplex.Server, Protocol):
@@ -68,9 +69,9 @@ def handlers(
         "limits": node.limits,
         "cluster": node.cluster,
         "add_member": members.add_member,
-        "remove_member": members.remove_member,
-        "promote_member": members.promote_member,
-        "demote_member": members.demote_member,
+        "remove_member": partial(members.change_member, Remove),
+        "promote_member": partial(members.change_member, Promote),
+        "demote_member": partial(members.change_member, Demote),
         "replace_member": members.replace_member,
         "transfer_leadership": members.transfer_leadership,
         "get_values": values.get_values,

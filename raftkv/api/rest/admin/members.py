@@ -61,19 +61,9 @@ async def add_member(request: Request) -> Response:
     return await _change(request, Add(member, body.auto_promote))
 
 
-async def remove_member(request: Request) -> Response:
+async def change_member(kind: type[Remove | Promote | Demote], request: Request) -> Response:
     await no_body(request)
-    return await _change(request, Remove(path_parameter(request, "name")))
-
-
-async def promote_member(request: Request) -> Response:
-    await no_body(request)
-    return await _change(request, Promote(path_parameter(request, "name")))
-
-
-async def demote_member(request: Request) -> Response:
-    await no_body(request)
-    return await _change(request, Demote(path_parameter(request, "name")))
+    return await _change(request, kind(path_parameter(request, "name")))
 
 
 class ReplaceBody(msgspec.Struct, forbid_unknown_fields=True):
