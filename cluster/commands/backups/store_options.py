@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -100,8 +100,8 @@ def _parse_store(ctx: click.Context, option: click.Parameter, value: str | None)
     return store_url(url) if (url := unless_none(value)) else None
 
 
-def _remember_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
-    ctx.meta[_KEY_FILE] = value
+def _remember(key: str, ctx: click.Context, option: click.Parameter, value: object) -> None:
+    ctx.meta[key] = value
 
 
 # The command reads this option with `backup_keys`.
@@ -110,7 +110,7 @@ backup_key_option = click.option(
     envvar="RAFTKV_BACKUP_KEY_FILE",
     show_envvar=True,
     type=click.Path(dir_okay=False, path_type=Path),
-    callback=_remember_key_file,
+    callback=partial(_remember, _KEY_FILE),
     expose_value=False,
     metavar="FILE",
     help="Key file for an encrypted backup store or data directory. Alternatively, set RAFTKV_BACKUP_KEY to "
@@ -131,17 +131,13 @@ def backup_keys() -> tuple[bytes, ...]:
     return keys
 
 
-def _remember_encrypt(ctx: click.Context, option: click.Parameter, value: bool | None) -> None:
-    ctx.meta[_ENCRYPT] = value
-
-
 # The command reads this option with `disk_keys`.
 encrypt_option = click.option(
     "--encrypt-data-dir/--no-encrypt-data-dir",
     default=None,
     envvar="RAFTKV_ENCRYPT_DATA_DIR",
     show_envvar=True,
-    callback=_remember_encrypt,
+    callback=partial(_remember, _ENCRYPT),
     expose_value=False,
     help="Encrypt the new data directories with the first backup key. The nodes then require this key to "
     "start. [default: as in the original cluster]",
