@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequenc
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Superseded
@@ -200,7 +200,15 @@ class WatchStream:
         # `position_for` returns None if changes to these keys after that revision have been compacted.
         if arrived_at is None or message.start_revision or history.position_for(arrived_at, [keys]) is None:
             arrived_at = machine.revision
-        spec = _spec_of(message, message.watch_id or self._allocate_id(), watched, machine, arrived_at)
+        spec = WatchSpec(
+            message.watch_id or self._allocate_id(),
+            watched,
+            _format_of(message, machine),
+            _first_position(message, machine, arrived_at),
+            message.start_revision,
+            message.progress_notify,
+            message.fragment,
+        )
         if history.position_for(spec.first_position, [keys]) is None:
             self.queue.add_created(spec.id, arrived_at)
             self.queue.add_compacted(spec.id, spec.first_position)
@@ -461,20 +469,6 @@ class WatchSpec(NamedTuple):
     fragment: bool  # A large response may be split into several messages.
 
 
-def _spec_of(
-    message: WatchCreateRequest, watch_id: int, watched: WatchedRange, machine: Machine, now: int
-) -> WatchSpec:
-    return WatchSpec(
-        watch_id,
-        watched,
-        _format_of(message, machine),
-        _first_position(message, machine, now),
-        message.start_revision,
-        message.progress_notify,
-        message.fragment,
-    )
-
-
 def _watched_range(message: WatchCreateRequest) -> Range:
     """Returns the keys to watch. An empty key means the lowest one. Raises EtcdError if there are none."""
     start, end = bounds(message.key or b"\0", message.range_end)
@@ -556,22 +550,14 @@ class WatchQueue:
 
     def add_created(self, watch_id: int, revision: int) -> None:
         """A client that has named no start revision resumes from `revision`."""
-        self._add(WatchResponse(header=header(self._service, revision), watch_id=watch_id, created=True))
+        self._add(watch_id, revision, created=True)
 
     def add_rejected(self, error: RaftkvError) -> None:
         """etcd reports a rejected watch as one that was created and cancelled at once."""
         # etcd's "too many requests" would suggest a high request rate, when the client has too many open
         # watches.
         reason = str(error) if isinstance(error, Overloaded) else grpc_status(error.code, str(error)).message
-        self._add(
-            WatchResponse(
-                header=header(self._service),
-                watch_id=ALL_WATCHES,
-                created=True,
-                canceled=True,
-                cancel_reason=reason,
-            )
-        )
+        self._add(ALL_WATCHES, created=True, canceled=True, cancel_reason=reason)
 
     def add_events(self, id_field: bytes, revision: int, events: Piece, *, may_split: bool) -> None:
         """Adds one response for the watch with this encoded id, or several if it is large and `may_split`.
@@ -584,14 +570,10 @@ class WatchQueue:
         self._enqueue(response, events)
 
     def add_progress(self, watch_id: int, revision: int) -> None:
-        self._add(WatchResponse(header=header(self._service, revision), watch_id=watch_id))
+        self._add(watch_id, revision)
 
     def add_cancelled(self, watch_id: int, reason: str = "") -> None:
-        self._add(
-            WatchResponse(
-                header=header(self._service), watch_id=watch_id, canceled=True, cancel_reason=reason
-            )
-        )
+        self._add(watch_id, canceled=True, cancel_reason=reason)
 
     def add_compacted(self, watch_id: int, position: int) -> None:
         """Reports that the history lacks the changes after `position`, and names the first revision that a
@@ -599,16 +581,11 @@ class WatchQueue:
         history = self._service.machine.history
         gap_end = max((gap.after for gap in history.gaps if gap.before < position < gap.after), default=0)
         self._add(
-            WatchResponse(
-                header=header(self._service),
-                watch_id=watch_id,
-                canceled=True,
-                compact_revision=max(gap_end, history.floor) + 1,
-                cancel_reason=COMPACTED,
-            )
+            watch_id, canceled=True, compact_revision=max(gap_end, history.floor) + 1, cancel_reason=COMPACTED
         )
 
-    def _add(self, response: WatchResponse) -> None:
+    def _add(self, watch_id: int, revision: int | None = None, **fields: Any) -> None:
+        response = WatchResponse(header=header(self._service, revision), watch_id=watch_id, **fields)
         self._enqueue(response.SerializeToString(), b"")
 
     def _enqueue(self, response: bytes, events: Piece) -> None:
