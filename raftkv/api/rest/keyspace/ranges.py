@@ -234,13 +234,21 @@ async def _scheduled(request: Request, parts: Iterator[bytes]) -> AsyncIterator[
 
 async def delete_keys(request: Request) -> Response:
     has_bounds = "start" in request.query or "end" in request.query
-    result = await _delete_range(request) if has_bounds else await _delete_prefix(request)
+    command = _range_deletion(request) if has_bounds else _prefix_deletion(request)
+    await no_body(request)
+    # A retry under an idempotency key is recognized by a digest of `requested`, its fingerprint. That must be
+    # the same on a node with another limit. `DeleteRange` itself keeps its limit out of the fingerprint.
+    requested = None
+    if isinstance(command, DeletePrefix):
+        requested = DeletePrefix(command.prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
+    result = await write(request, command, requested=requested)
+    assert isinstance(result, Deleted | RangeDeleted)
     return json_response(
         200, schemas.RangeDeleted(revision=result.revision, deleted=result.deleted, more=result.more)
     )
 
 
-async def _delete_prefix(request: Request) -> Deleted:
+def _prefix_deletion(request: Request) -> DeletePrefix:
     query = request.query
     prefix: bytes = query.get("prefix", b"")
     all_keys = query.get("all", False)
@@ -250,17 +258,10 @@ async def _delete_prefix(request: Request) -> Deleted:
         )
     if prefix and all_keys:
         raise BadRequest("query parameter all: cannot be combined with prefix")
-    limit = bounded(request, "limit", "delete_keys_max")
-    await no_body(request)
-    # A retry under an idempotency key is recognized by a digest of `requested`, its fingerprint. That must be
-    # the same on a node with another limit.
-    requested = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
-    result = await write(request, DeletePrefix(prefix, limit), requested=requested)
-    assert isinstance(result, Deleted)
-    return result
+    return DeletePrefix(prefix, bounded(request, "limit", "delete_keys_max"))
 
 
-async def _delete_range(request: Request) -> RangeDeleted:
+def _range_deletion(request: Request) -> DeleteRange:
     query = request.query
     if "prefix" in query or "all" in query:
         raise BadRequest("query parameters: start and end cannot be combined with prefix or all")
@@ -270,13 +271,7 @@ async def _delete_range(request: Request) -> RangeDeleted:
             "query parameters start and end: both are empty, which matches every key; set one of them, or "
             "all=true"
         )
-    limit = bounded(request, "limit", "delete_keys_max")
-    await no_body(request)
-    # Unlike `_delete_prefix`, this needs no `requested`, because `DeleteRange` itself keeps its limit out of
-    # the fingerprint.
-    result = await write(request, DeleteRange(start, end, limit))
-    assert isinstance(result, RangeDeleted)
-    return result
+    return DeleteRange(start, end, bounded(request, "limit", "delete_keys_max"))
 
 
 async def export(request: Request) -> Streamed:
