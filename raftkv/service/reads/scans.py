@@ -24,12 +24,12 @@ from raftkv.kv import record
 from raftkv.kv.collector import untracked
 from raftkv.kv.glob import Glob
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Command, GetRange
+from raftkv.kv.operations import GetRange
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table, TableView
-from raftkv.model import Applied, Item
+from raftkv.model import Item
 from raftkv.service.reads.past import count_at, table_at
 from raftkv.system.clock import Deadline
 
@@ -294,13 +294,6 @@ async def select(
     has_references = table.extra_bytes is not None
     keys, records = await _filter_and_sort(query, table, rank)
     return Selection(revision, untracked(keys), untracked(records), has_references=has_references), count
-
-
-async def read_transaction(machine: Machine, command: Command) -> Applied:
-    """Runs a read-only transaction that visits too many keys for the event loop. It runs in an executor
-    thread, on a copy of the current keys."""
-    index, copy = machine.applied_index, copy_of_items(machine)
-    return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
 
 
 def copy_of_items(machine: Machine) -> Machine:
