@@ -31,6 +31,7 @@ from raftkv.api.etcd.errors import EtcdError
 from raftkv.api.etcd.services.ranges import NO_END, is_empty
 from raftkv.api.etcd.snapshot.stored_auth import PERMISSION_TYPES, role_permissions
 from raftkv.api.pipeline import token_slots
+from raftkv.api.pipeline.authorization import audit_denial
 from raftkv.api.pipeline.reads import linearizable_read
 from raftkv.api.pipeline.request import Request
 from raftkv.api.pipeline.writes import write
@@ -63,9 +64,7 @@ async def authenticate(request: Request, message: pb.AuthenticateRequest) -> pb.
     """Accepts a user's name and password, or a token's id and secret. Returns a token for both APIs."""
     token = await _sign_in_as_token(request, message) or await _sign_in_as_user(request, message)
     if token is None:
-        request.access_control.audit_denial(
-            request.caller, request.log_name, unknown_token(), request.request_id
-        )
+        audit_denial(request, unknown_token())
         raise EtcdError(errors.WRONG_PASSWORD)
     return pb.AuthenticateResponse(header=header(request.service), token=token)
 
@@ -95,9 +94,7 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
     if user is None:
         return None
     if user.no_password:
-        request.access_control.audit_denial(
-            request.caller, request.log_name, unknown_token(), request.request_id
-        )
+        audit_denial(request, unknown_token())
         raise EtcdError(errors.NO_PASSWORD_USER)
     caller = f"{request.connection.who} {user.id}"
     if user.bcrypt and not user.hash:  # the first sign-in of a user from etcd
