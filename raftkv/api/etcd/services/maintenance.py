@@ -201,7 +201,9 @@ class Alarms:
         if message.action != pb.AlarmRequest.GET:
             request.caller.check_operator()
         await leader_read(request)
-        self._enter_term(service.leadership.term)
+        if service.leadership.term != self._term:
+            self._term = service.leadership.term
+            self._raised.clear()
         if message.action == pb.AlarmRequest.GET:
             reported = [alarm for alarm in self._all(service) if message.alarm in (pb.NONE, alarm.kind)]
         elif message.action == pb.AlarmRequest.ACTIVATE:
@@ -215,11 +217,6 @@ class Alarms:
             raise BadRequest(f"action must be GET, ACTIVATE or DEACTIVATE, not {message.action}")
         alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in reported]
         return pb.AlarmResponse(header=header(service), alarms=alarms)
-
-    def _enter_term(self, term: int) -> None:
-        if term != self._term:
-            self._term = term
-            self._raised.clear()
 
     def _all(self, service: KVService) -> list[Alarm]:
         return list(dict.fromkeys((*self._raised, *local_alarms(service))))

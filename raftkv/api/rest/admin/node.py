@@ -79,10 +79,6 @@ async def cluster(request: Request) -> Response:
     return json_response(200, body)
 
 
-def _api_description(tokens: bool) -> bytes:
-    return encode_json(document(VERSION, tokens=tokens))
-
-
 class NodeHandlers:
     """The handlers that need more than the request."""
 
@@ -139,5 +135,6 @@ class NodeHandlers:
     async def openapi(self, request: Request) -> Response:
         if self._document is None:
             tokens = self._security.requires_tokens
-            self._document = await asyncio.to_thread(_api_description, tokens)  # don't block the event loop
+            # Building it would block the event loop.
+            self._document = await asyncio.to_thread(lambda: encode_json(document(VERSION, tokens=tokens)))
         return Response(200, self._document)

@@ -154,14 +154,9 @@ class Operations:
     def _join_or_start(
         self, kind: str, work: Callable[[], Awaitable[object]], base_url: str = ""
     ) -> Response:
-        operation = self._running(kind) or self._start(kind, work)
+        running = {each["kind"]: each for each in self._by_id.values() if each["state"] == "running"}
+        operation = running.get(kind) or self._start(kind, work)
         return json_response(202, operation, ("Location", f"{base_url}/v1/operations/{operation['id']}"))
-
-    def _running(self, kind: str) -> schemas.Operation | None:
-        for operation in self._by_id.values():
-            if operation["kind"] == kind and operation["state"] == "running":
-                return operation
-        return None
 
     def _start(self, kind: str, work: Callable[[], Awaitable[object]]) -> schemas.Operation:
         ended = [name for name, entry in self._by_id.items() if entry["state"] != "running"]
