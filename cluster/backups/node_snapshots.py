@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftkv.client import ClientError, NotFound, SyncClient
-from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable, without_credentials
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable, without_credentials
 from raftkv.storage.snapshot.codec import Manifest, decode_manifest
 
 
@@ -63,13 +63,9 @@ class NodeReader:
     def _call_node(self, call: Callable[..., bytes]) -> bytes:
         try:
             return call(local=self._local)
+        except NotFound as error:
+            raise SnapshotMissing(error.problem.detail) from error
         except ClientError as error:
-            raise _to_store_error(error) from error
-
-
-def _to_store_error(error: ClientError) -> RaftkvError:
-    if isinstance(error, NotFound):
-        return SnapshotMissing(error.problem.detail)
-    if error.problem.code == "snapshot_damaged":
-        return SnapshotDamaged(error.problem.detail)
-    return StoreUnavailable(str(error), reason=error.problem.code)
+            if error.problem.code == "snapshot_damaged":
+                raise SnapshotDamaged(error.problem.detail) from error
+            raise StoreUnavailable(str(error), reason=error.problem.code) from error

@@ -280,17 +280,12 @@ class Copies(Objects):
 
     def _from_any(self, read: Callable[[Objects], T]) -> T:
         try:
-            return self._from_first(read)
-        except (ValueLost, StoreUnavailable):
+            return read(self._first)
+        except (ValueLost, StoreUnavailable) as error:
+            if isinstance(error, ValueLost):
+                self._on_lost(error)
             check_wanted()  # The mirror may have delivered it while this read was blocked.
             for bucket in self._others():
                 with suppress(ValueLost, StoreUnavailable):
                     return read(Objects(bucket, self.cluster))
-            raise
-
-    def _from_first(self, read: Callable[[Objects], T]) -> T:
-        try:
-            return read(self._first)
-        except ValueLost as error:
-            self._on_lost(error)
             raise
