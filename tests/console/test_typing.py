@@ -132,6 +132,19 @@ def test_typing_continues_with_the_value_of_a_new_key(nodes, admin, open_page) -
         expect(page.get_by_role("textbox", name="Value")).to_be_focused()
 
 
+def test_a_new_key_can_be_named_before_the_editor_has_loaded(nodes, admin, open_page) -> None:
+    page, held = open_page(nodes.api_url("n1")), []
+    page.route("**/key.js*", lambda route: held.append(route))
+    sign_in(page, nodes.token)
+    page.get_by_role("button", name="New key").click()
+    page.keyboard.type("early")
+    expect(page.get_by_role("textbox", name="Name")).to_have_value("early")
+    page.keyboard.press("Enter")
+    for route in held:
+        route.continue_()
+    expect(page.get_by_role("textbox", name="Value")).to_be_focused()
+
+
 def test_a_new_key_that_loads_late_does_not_interrupt_a_search(nodes, admin, open_page) -> None:
     page, held = open_page(nodes.api_url("n1"), key="app/limits"), []
     sign_in(page, nodes.token)

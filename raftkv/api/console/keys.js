@@ -47,11 +47,12 @@ class KeysView extends Part {
     const [name, warning] = nameField(current.slice(0, current.lastIndexOf('/') + 1));
     const help = quiet('Use slashes to create folders, as in app/config.');
     let chosen = null;
-    const send = () => void (chosen = name.value);
-    await ask('New key', async () => {
+    const send = async () => {
       await customElements.whenDefined('key-page');
-      return { content: [make('label', {}, 'Name', name), help, warning], buttons: [['go', 'Continue', 'main']], send };
-    });
+      chosen = name.value;
+    };
+    const content = [make('label', {}, 'Name', name), help, warning];
+    await ask('New key', { content, buttons: [['go', 'Continue', 'main']], send });
     if (chosen === null) return;
     location.hash = addressOf(chosen);
     this.show({ name: chosen, folder: false });
