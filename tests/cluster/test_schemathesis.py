@@ -1,8 +1,8 @@
 """Requests that Schemathesis generates from `/openapi.json` cause no failure or undocumented status.
 
-The examples depend only on the document (`derandomize`), so every run sends the same ones. A healthy node
-returns 5xx only in documented cases: 501 for an unimplemented feature, 503 if no other member can take over
-the leadership, and 507 if it is out of space.
+The examples depend only on the document, and in a soak run on its seed. A healthy node returns 5xx only in
+documented cases: 501 for an unimplemented feature, 503 if no other member can take over the leadership, and
+507 if it is out of space.
 """
 
 from __future__ import annotations
@@ -70,7 +70,6 @@ def send_examples(
 ) -> None:
     settings(
         max_examples=count,
-        derandomize=True,
         database=None,
         deadline=None,
         phases=(Phase.explicit, Phase.generate),
