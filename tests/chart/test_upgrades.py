@@ -184,6 +184,8 @@ def test_a_service_that_leaves_kubernetes_needs_a_choice_of_tls(kind: str) -> No
     [
         ({"snapshots.url": ""}, "RAFTKV_SNAPSHOTS", "none"),
         ({"config.mirror": ""}, "RAFTKV_MIRROR", "none"),
+        ({"snapshots.url": "none"}, "RAFTKV_SNAPSHOTS", "none"),
+        ({"config.mirror": "none"}, "RAFTKV_MIRROR", "none"),
         ({KEY: ""}, "RAFTKV_BACKUP_KEY_FILE", "none"),
         ({VOLUMES: False}, "RAFTKV_ENCRYPT_DATA_DIR", "false"),
     ],

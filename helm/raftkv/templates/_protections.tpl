@@ -7,6 +7,12 @@ Each null is replaced, because functions such as `ternary` reject it. Every temp
 result, and `declined`, the list of the settings that were turned off by name. It renders nothing. */}}
 {{- define "raftkv.resolveProtections" -}}
 {{- $values := .Values -}}
+{{- /* A node's own word for "" is `none`, which its errors advise. */ -}}
+{{- range $key, $in := dict "url" $values.snapshots "mirror" $values.config -}}
+  {{- if eq (toString (index $in $key)) "none" -}}
+    {{- $_ := set $in $key "" -}}
+  {{- end -}}
+{{- end -}}
 {{- $encryption := $values.snapshots.encryption -}}
 {{- $protections := list
   (dict "name" "auth.enabled" "in" $values.auth "off" false "setting" "RAFTKV_AUTH")
