@@ -18,21 +18,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftkv.backup.reading.recovery import Recovered, Target
-from raftkv.backup.reading.replay import apply_entry
-from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
-from raftkv.kv.machine import Machine
-from raftkv.model import BOOTSTRAP_INDEX, Membership, Predecessor, StoreList
-from raftkv.node.startup import reconcile_log
-from raftkv.raft.membership import decode_membership
-from raftkv.raft.messages import MEMBERSHIP
+from raftkv.errors import BadRequest
+from raftkv.model import BOOTSTRAP_INDEX, Predecessor, StoreList
+from raftkv.node.startup import Checkpoint
 from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.opening import read_all
-from raftkv.storage.journal.record import INDEX, LogEntry
 from raftkv.storage.journal.recovery import is_encrypted
-from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.directory import DirectoryStore
-from raftkv.storage.snapshot.loader import load_machine
+
+# A full node's journal does not fit in its memory beside the state, so entries are applied as they are read.
+LOG_BYTES_KEPT = 4 << 20
 
 
 class LogEnd(NamedTuple):
@@ -61,58 +57,30 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
     """Returns the state at the end of this disk's log, including uncommitted entries.
 
     Raises JournalLocked if the node is still running, ConfigError if a key is missing, JournalDamaged,
-    SnapshotDamaged or BadRequest.
+    SnapshotDamaged, ReleaseTooOld or BadRequest.
     """
     if not (directory / "journal").is_dir():
         raise BadRequest(f"{directory} contains no journal: specify a node's data directory (its --data-dir)")
-    disk = OsDisk(directory / "journal")
-    try:
+    with closing(OsDisk(directory / "journal")) as disk:
         disk.lock()
-        journal = read_all(disk, keys)
-        return _final_state(
-            directory,
-            keys,
-            journal.entries,
-            journal.term,
-            journal.commit_index,
-            encrypted=is_encrypted(disk.names(), disk.read),
-        )
-    finally:
-        disk.close()
-
-
-def _final_state(
-    directory: Path,
-    keys: DiskKeys,
-    entries: list[LogEntry],
-    journal_term: int,
-    committed: int,
-    *,
-    encrypted: bool,
-) -> Salvaged:
-    """Applies the whole log to the newest snapshot."""
-    manifest, machine = _newest_snapshot(directory, keys)
-    start = machine.applied_index
-    later = _entries_after(start, manifest, entries, directory)
-    term = 0 if manifest is None else manifest.term
-    membership = _founding(entries, directory) if manifest is None else manifest.membership
-    for payload, index, entry_term in later:
-        try:
-            apply_entry(machine, index, payload)
-        except ValueError as error:
-            raise SnapshotDamaged(f"entry {index} of {directory} can't be read: {error}") from error
-        if payload[:1] == MEMBERSHIP:
-            membership = decode_membership(payload)
-        term = entry_term
+        with closing(DirectoryStore.open(directory / "snapshots", keys)) as store:
+            checkpoint = Checkpoint(lambda: store, LOG_BYTES_KEPT, disk.directory)
+            journal = read_all(disk, keys, checkpoint)
+            snapshot = checkpoint.snapshot
+            if snapshot is None and not journal.entries:
+                raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
+            term, membership = checkpoint.apply_rest(journal.entries)
+        encrypted = is_encrypted(disk.names(), disk.read)
+    machine, start = checkpoint.load(), BOOTSTRAP_INDEX if snapshot is None else snapshot.index
     protections = replace(
         membership.protections, has_backups=membership.has_backups, encrypts_disks=encrypted
     )
     recovered = Recovered(
         machine=machine,
-        term=max(term, journal_term),
+        term=max(term, journal.term),
         cluster=membership.cluster,
-        snapshot=manifest,
-        entries=len(later),
+        snapshot=snapshot,
+        entries=machine.applied_index - start,
         ranges=0,  # This and the next two describe a restore from a backup store.
         time_ms=0,
         target=Target(),
@@ -123,44 +91,9 @@ def _final_state(
     return Salvaged(
         directory,
         last=LogEnd(term, machine.applied_index),
-        committed=max(committed, start),
+        committed=max(journal.commit_index, start),
         recovered=recovered,
         stores=membership.stores,
         voters=membership.voters,
         predecessors=membership.predecessors,
     )
-
-
-def _newest_snapshot(directory: Path, keys: DiskKeys) -> tuple[Manifest | None, Machine]:
-    """Without a snapshot, returns the state of a cluster that has just been bootstrapped."""
-    with closing(DirectoryStore.open(directory / "snapshots", keys)) as store:
-        if snapshots := store.list():
-            return snapshots[-1], load_machine(store, snapshots[-1].id)
-    machine = Machine()
-    machine.advance(BOOTSTRAP_INDEX)
-    return None, machine
-
-
-def _entries_after(
-    start: int, manifest: Manifest | None, entries: list[LogEntry], directory: Path
-) -> list[LogEntry]:
-    """Returns the entries after the snapshot at index `start`, or none if the log ends before that index or
-    has another term there.
-    """
-    positions = [(index, term) for _, index, term in entries]
-    first = entries[0][INDEX] if entries else 0
-    verdict = "keep" if manifest is None else reconcile_log(positions, start, manifest.term)
-    if verdict == "refuse" or first > start:
-        raise JournalDamaged(
-            f"the journal in {directory} starts at index {first or 'none'}, its newest "
-            f"snapshot ends at {start}: entries between are missing, so this disk can't restore the state"
-        )
-    return entries[start - first + 1 :] if verdict == "keep" else []
-
-
-def _founding(entries: list[LogEntry], directory: Path) -> Membership:
-    """Returns the cluster's initial membership, which is the first entry of its log."""
-    if not entries:
-        raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
-    founding, _, _ = entries[0]
-    return decode_membership(founding)

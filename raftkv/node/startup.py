@@ -12,7 +12,7 @@ snapshot's index S:
 
 Keeping a stale suffix above S would lower the log's last term, and the node would grant wrong votes.
 
-Every check comes before the first write (`_Checkpoint.accept`). The operator of a node that refuses to start
+Every check comes before the first write (`Checkpoint.accept`). The operator of a node that refuses to start
 can therefore put the missing files back, and finds the others as they were.
 """
 
@@ -77,7 +77,7 @@ def open_state(
 
     Raises JournalDamaged, JournalLocked, JournalFailed, SnapshotDamaged, ReleaseTooOld or ConfigError.
     """
-    checkpoint = _Checkpoint(open_store, log_bytes_kept, disk.directory, check, memory_available)
+    checkpoint = Checkpoint(open_store, log_bytes_kept, disk.directory, check, memory_available)
     wal = open_wal(disk, keys, checkpoint)
     try:
         store, snapshot, machine = checkpoint.store, checkpoint.snapshot, checkpoint.load()
@@ -185,7 +185,7 @@ def _read_membership(payload: bytes, index: int, directory: str) -> Membership:
         ) from error
 
 
-class _Checkpoint:
+class Checkpoint:
     """The state from which a node starts: its latest snapshot, brought forward if the log is too long.
     Implements `journal.replay.Overflow`.
 
@@ -290,9 +290,8 @@ class _Checkpoint:
                 f"{directory} contains no journal, but snapshot {snapshot.id} exists: the votes and entries "
                 f"of this node are lost. Restore the journal in its latest state, or {READMIT}"
             )
+        entries = self._unless_superseded(entries)
         if self._term is None:
-            if snapshot is not None and not _continues(entries, snapshot, directory):
-                entries = ()
             memberships = [each for _, each in configurations_of(entries, snapshot, directory)]
         else:  # `apply` has checked the log up to these entries.
             later = _memberships_after(machine.applied_index, entries, directory)
@@ -302,6 +301,19 @@ class _Checkpoint:
         last_index = entries[-1][INDEX] if entries else machine.applied_index
         self._check(memberships, last_index)
         self.store.remove_unfinished()
+
+    def apply_rest(self, entries: Sequence[LogEntry]) -> tuple[int, Membership]:
+        """In place of `accept`, applies the rest of the log, committed or not, and writes nothing. Returns
+        the term and the membership of the resulting state. Raises like `apply`."""
+        self.apply(self._unless_superseded(entries))
+        term = self.snapshot.term if self._term is None and self.snapshot is not None else self._term
+        return term or 0, self._applied_membership
+
+    def _unless_superseded(self, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
+        """Returns the end of the log, or nothing if the snapshot supersedes it. Raises JournalDamaged."""
+        if self._term is not None or self.snapshot is None:
+            return entries
+        return entries if _continues(entries, self.snapshot, self._journal_directory) else ()
 
     @property
     def _applied_membership(self) -> Membership:

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from raftkv.errors import BadRequest, JournalDamaged, JournalLocked, SnapshotDamaged
+from raftkv.errors import BadRequest, JournalDamaged, JournalLocked
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import StoreIdentity
-from raftkv.node.salvage import read_salvaged
+from raftkv.node.salvage import LOG_BYTES_KEPT, read_salvaged
 from raftkv.node.startup import bootstrap, sync
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import COMMANDS
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.wal import Wal
 from raftkv.storage.snapshot.directory import DirectoryStore
+from raftkv.storage.snapshot.store import write_snapshot
 from tests.unit.core_bench import membership_of
 from tests.unit.snapshot_samples import publish
 
@@ -91,7 +93,7 @@ def test_the_latest_membership_of_the_log_describes_the_salvaged_cluster(directo
 
 def test_an_unreadable_entry_is_not_skipped(directory: Path) -> None:
     append(directory, COMMANDS + b"\xff")
-    with pytest.raises(SnapshotDamaged):
+    with pytest.raises(JournalDamaged, match="entry 5"):
         read_salvaged(directory)
 
 
@@ -100,3 +102,29 @@ def test_a_node_that_never_joined_has_nothing_to_salvage(tmp_path: Path) -> None
         pass
     with pytest.raises(BadRequest):
         read_salvaged(tmp_path)
+
+
+@pytest.mark.parametrize("snapshot_index", [None, 20, 100])
+def test_a_long_log_is_not_held_in_memory(directory: Path, snapshot_index: int | None) -> None:
+    value, last = bytes(LOG_BYTES_KEPT // 16), 100
+    latest = membership_of(("n1", "n2"))
+    with open_journal(directory) as wal:
+        wal.add(encode_membership(latest), 5, 5)
+        for index in range(6, last + 1):
+            wal.add(encode_entry(0, [encode(Put(b"a", b"%d%b" % (index, value)))], COMMANDS), index, 5)
+            wal.set_commit_hint(index - 1)
+            sync(wal)
+    if snapshot_index is not None:
+        machine = Machine()
+        machine.apply(snapshot_index, 0, Put(b"a", b"%d%b" % (snapshot_index, value)))
+        with closing(DirectoryStore.open(directory / "snapshots")) as store:
+            write_snapshot(store, machine, 5, latest)
+    tracemalloc.start()
+    try:
+        salvaged = read_salvaged(directory)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < last * len(value) / 2
+    assert (salvaged.last, salvaged.voters) == ((5, last), ("n1", "n2"))
+    assert salvaged.recovered.machine.get(b"a").value == b"%d%b" % (last, value)

@@ -237,7 +237,7 @@ def test_a_snapshot_at_startup_has_the_latest_term_and_membership(tmp_path) -> N
             ((encode_membership(one), one), (encode_membership(two), two), (NO_OP, two)), 1
         ):
             entries.append((payload, index, 10 + index))
-            checkpoint = startup._Checkpoint(lambda: store, 0, "journal")
+            checkpoint = startup.Checkpoint(lambda: store, 0, "journal")
             checkpoint.apply(entries)
             checkpoint.commit()
             written = store.list()[-1]
@@ -266,7 +266,7 @@ def test_a_long_journal_is_refused_for_the_same_reasons_as_a_short_one(payload, 
     with pytest.raises(error):
         startup.open_state(disk, lambda: store)
     with pytest.raises(error):
-        startup._Checkpoint(lambda: store, 0, "journal").apply([(payload, index, 0)])
+        startup.Checkpoint(lambda: store, 0, "journal").apply([(payload, index, 0)])
 
 
 def add_snapshot(directory: Path, index: int, membership: Membership = MEMBERSHIP) -> None:
