@@ -94,7 +94,7 @@ class Reads:
         Raises NoLeader, NotReady, TooStale, Draining or Overloaded, and then `done` is never called.
         """
         if freshness.consistency == "stale":
-            self._consensus.check_formed()
+            self._consensus.check_readable()
             self._check_staleness(freshness)
             done(None)
             return

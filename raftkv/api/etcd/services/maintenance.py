@@ -81,7 +81,7 @@ async def save_snapshot(
     """Streams this node's state, for `etcdctl snapshot save`. As in etcd it needs no quorum, so it works even
     on the only remaining member."""
     service = request.service
-    service.consensus.check_formed()
+    service.consensus.check_readable()
     level = service.consensus.leadership.level
     with (
         service.exports.slot(request.client, request.connection),

@@ -112,6 +112,7 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
         raise NoLeader("the stream requires a leader, but no leader is known to this node")
     if is_starting(service.machine):
         raise EtcdError(STALE_MEMBER)
+    service.consensus.check_readable()
 
 
 class WatchStream:
