@@ -12,7 +12,7 @@
 #                           To end the backups, set RAFTKV_SNAPSHOTS=none.
 #   --profile monitoring    Prometheus at http://127.0.0.1:9090, Grafana at http://127.0.0.1:3000
 #
-# To require tokens, set RAFTKV_AUTH=tokens and RAFTKV_BOOTSTRAP_TOKEN in .env.
+# To require tokens, set RAFTKV_BOOTSTRAP_TOKEN. Only RAFTKV_AUTH=off opens the cluster again.
 #
 # Compose reads these variables from the environment, or from .env next to this file: RAFTKV_IMAGE, RAFTKV_SNAPSHOTS,
 # RAFTKV_VALUES_IN_STORE, RAFTKV_AUTO_RESTORE, RAFTKV_PORT_N1, _N2, _N3, PROMETHEUS_PORT, GRAFANA_PORT.
@@ -69,7 +69,8 @@ x-environment: &environment
     n3=http://127.0.0.1:${RAFTKV_PORT_N3:-8420}
   RAFTKV_ENDPOINTS: http://n1:8400,http://n2:8400,http://n3:8400  # for `raftkv` commands in the containers
   RAFTKV_SECRET_FILE: /run/raftkv/secret
-  RAFTKV_AUTH: ${RAFTKV_AUTH:-off}  # The ports are published only on loopback.
+  # The ports are published only on loopback, so the cluster is open until it has a token.
+  RAFTKV_AUTH: ${RAFTKV_AUTH:-auto}
   RAFTKV_BOOTSTRAP_TOKEN: ${RAFTKV_BOOTSTRAP_TOKEN:-}
   RAFTKV_SNAPSHOTS: ${RAFTKV_SNAPSHOTS:-}
   RAFTKV_VALUES_IN_STORE: ${RAFTKV_VALUES_IN_STORE:-}

@@ -283,13 +283,18 @@ def test_the_manual_works_with_compose_v2(docker: Docker, image: str, tmp_path: 
 
 def test_variables_make_compose_require_tokens(docker: Docker, image: str) -> None:
     compose, token = Compose(docker, compose_commands()), new_token().text
-    compose.environment |= {"RAFTKV_SNAPSHOTS": "", "RAFTKV_AUTH": "tokens", "RAFTKV_BOOTSTRAP_TOKEN": token}
+    compose.environment |= {"RAFTKV_SNAPSHOTS": "", "RAFTKV_BOOTSTRAP_TOKEN": token}
     try:
         compose.run("up", "--detach", *NAMES)
         compose.wait_ready()
         assert status_of(f"{compose.url('n2')}/v1/kv/hello") == 401
         put = ("n1", "raftkv", "kv", "put", "hello", "world", "--timeout=1m")
         assert "revision" in compose.run("exec", "-T", "-e", f"RAFTKV_TOKEN={token}", *put)
+        compose.run("down")
+        del compose.environment["RAFTKV_BOOTSTRAP_TOKEN"]
+        compose.run("up", "--detach", *NAMES)
+        compose.wait_ready()
+        assert status_of(f"{compose.url('n2')}/v1/kv/hello") == 401
     finally:
         compose.run("down", "--volumes")
 
