@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 import tomlkit
 
 from cluster.deployment.plan import DeploymentPlan
-from raftkv.config import unless_none
+from raftkv.config import NONE, unless_none
 from raftkv.model import Member
 
 TOKEN_HASH_FILE = "bootstrap-token-hash"
@@ -78,8 +78,8 @@ def with_settings(text: str, settings: Mapping[str, object]) -> str:
 def with_mirror_promoted(text: str) -> str:
     """Makes the mirror, if there is one, the primary backup store."""
     document = tomlkit.parse(text)
-    if mirror := unless_none(document.pop("mirror", None)):
-        document["snapshots"] = str(mirror)
+    if mirror := unless_none(document.get("mirror")):
+        document["snapshots"], document["mirror"] = str(mirror), NONE
     return document.as_string()
 
 

@@ -8,13 +8,15 @@
 
 The leader records each end, after which the setting can be omitted. It leaves `store` in the membership,
 because the store may hold offloaded values, and backups continue there if they are turned on again.
+
+A restored or recovered cluster begins without a list of stores, so its `protections` stand in for that.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.model import Membership, Protections
+from raftkv.model import Membership, Protections, StoreIdentity
 from raftkv.storage.encryption import DiskKeys
 
 KEY_ADVICE = (
@@ -43,24 +45,24 @@ class ProtectionSettings:
         """Whether the node encrypts anything that it writes."""
         return self.keys.encrypts or (self.has_store and bool(self.keys.keys))
 
+    @property
+    def _declines_mirror(self) -> bool:
+        return not self.declined.isdisjoint(("mirror", "snapshots"))
+
     def omissions(self, membership: Membership, *, is_disk_encrypted: bool) -> str:
         """Describes each protection on record that these settings omit, with how to keep it and how to end
         it. Returns "" if there is none."""
-        found, has_backups = [], membership.has_backups
-        if has_backups and not self.has_store and "snapshots" not in self.declined:
-            url = "a backup store" if membership.store is None else membership.store.url
+        found = []
+        if membership.has_backups and not self.has_store and "snapshots" not in self.declined:
             found.append(
-                f"the cluster backs up to {url}, but this node has no --snapshots. To keep the backups, set "
-                f"--snapshots {'URL' if membership.store is None else url}, with the same options as before. "
-                "To end them, set --snapshots none"
+                "the cluster has a backup store, but this node has no --snapshots. To keep the backups, set "
+                f"--snapshots {_location(membership.store)}. To end them, set --snapshots none"
             )
-        omits_mirror = not self.has_mirror and self.declined.isdisjoint(("mirror", "snapshots"))
-        if has_backups and membership.copies and omits_mirror:
-            url = membership.copies[0].url
+        if membership.has_mirror and not self.has_mirror and not self._declines_mirror:
             found.append(
-                f"the cluster's backups are mirrored to {url}, but this node has no --mirror. To keep the "
-                f"mirror, set --mirror {url}, with the same options as before. To end it, as when it has "
-                "become the backup store, set --mirror none"
+                "the cluster's backups are mirrored, but this node has no --mirror. To keep the mirror, set "
+                f"--mirror {_location(*membership.copies[:1])}. To end it, as when it has become the backup "
+                "store, set --mirror none"
             )
         if membership.protections.encrypts_backups and self.omits_key:
             found.append(KEY_ADVICE)
@@ -85,4 +87,10 @@ class ProtectionSettings:
             has_backups = False
         if is_store_in_use:
             encrypts_backups = bool(self.keys.keys)
-        return Protections(has_backups, encrypts_backups, encrypts_disks=self.keys.encrypts)
+        awaits_mirror = before.has_mirror and not membership.copies and not self._declines_mirror
+        return Protections(has_backups, encrypts_backups, self.keys.encrypts, has_mirror=awaits_mirror)
+
+
+def _location(store: StoreIdentity | None = None) -> str:
+    """A restored cluster has none on record, so that it is never advised to use its original's."""
+    return "URL" if store is None else f"{store.url}, with the same options as before"

@@ -72,9 +72,6 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
             term, membership = checkpoint.apply_rest(journal.entries)
         encrypted = is_encrypted(disk.names(), disk.read)
     machine, start = checkpoint.load(), BOOTSTRAP_INDEX if snapshot is None else snapshot.index
-    protections = replace(
-        membership.protections, has_backups=membership.has_backups, encrypts_disks=encrypted
-    )
     recovered = Recovered(
         machine=machine,
         term=max(term, journal.term),
@@ -86,7 +83,7 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
         target=Target(),
         source_level=membership.level,
         source_members=membership.members,
-        source_protections=protections,
+        source_protections=replace(membership.all_protections, encrypts_disks=encrypted),
     )
     return Salvaged(
         directory,

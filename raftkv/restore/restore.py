@@ -38,7 +38,7 @@ from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
-from raftkv.model import AutomaticRestore, DiscardedBackup, Member, Membership, Protections
+from raftkv.model import NO_PROTECTIONS, AutomaticRestore, DiscardedBackup, Member, Membership, Protections
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.peers.identity import generate_id, unfinished_claimant
 from raftkv.node.restore import (
@@ -89,7 +89,7 @@ class NewCluster:
     automatic: Membership | None = None  # With `--auto-restore`, this names the members' existing disks.
     keys: DiskKeys = NOT_ENCRYPTED  # These apply to both backup stores, and to the data directories.
     may_decrypt: bool = False  # The directories are in plaintext, even if the old cluster's were encrypted.
-    has_backups: bool = False  # The operator has named its backup store, so its nodes must not omit one.
+    has_backups: bool | None = None  # Whether the operator has named a backup store, or `none`.
     revisions: Revisions = "auto"
     # A drill records any damage in the source store, which a real restore only reads.
     is_drill: bool = False
@@ -259,7 +259,6 @@ class _Restore:
         keys = keys_for(recovered, new.keys, may_decrypt=new.may_decrypt or new.automatic is not None)
         if keys != new.keys:
             self.report(KEEPS_ENCRYPTION)
-        has_backups = new.has_backups and not new.is_copy
         is_source_encrypted = bool(keys.keys) and snapshot_path(self.url) is None
         restored = restore(
             recovered,
@@ -270,7 +269,7 @@ class _Restore:
             automatic=new.automatic and replace(new.automatic, restored=record),
             copy_of=Original(recovered.cluster, recovered.source_members) if new.is_copy else None,
             disk_keys=keys,
-            protections=Protections(has_backups or None, encrypts_backups=is_source_encrypted),
+            protections=replace(_stores_to_keep(recovered, new), encrypts_backups=is_source_encrypted),
             claim=claim,
             progress=self.progress,
         )
@@ -279,6 +278,16 @@ class _Restore:
             f"{recovered.cluster}), {len(new.directories)} of {len(new.members)} members"
         )
         return restored
+
+
+def _stores_to_keep(recovered: Recovered, new: NewCluster) -> Protections:
+    """A cluster that replaces another needs a backup store and a mirror if that one had them. A copy and a
+    drill replace nothing, and a local cluster that is restored from a download only shows its data."""
+    is_trial = new.is_drill or (new.is_local and not recovered.is_from_own_store)
+    old = NO_PROTECTIONS if is_trial else recovered.source_protections
+    if new.is_copy or not (old.has_backups if new.has_backups is None else new.has_backups):
+        return NO_PROTECTIONS
+    return Protections(has_backups=True, has_mirror=old.has_mirror)
 
 
 def _id_for_state(shared_id: str, recovered: Recovered) -> str:

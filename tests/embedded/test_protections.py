@@ -2,16 +2,21 @@
 
 import asyncio
 import secrets
+import tomllib
 from functools import partial
 
 import pytest
+import tomlkit
 from click.testing import CliRunner
 
 from cluster.cli import cli
+from cluster.deployment.host_files import with_mirror_promoted
+from cluster.local.backup_settings import BackupSettings, have_backups_ended, save_backups
 from raftkv.embedded import Node
 from raftkv.errors import ConfigError
 from raftkv.levels import LEVEL_MIN
 from raftkv.node.raft_node import RaftNode
+from raftkv.node.salvage import read_salvaged
 from raftkv.raft import protocol
 from tests.support.waiting import wait_until
 
@@ -198,12 +203,14 @@ def test_a_key_that_encrypts_nothing_is_not_needed_for_a_copy(site):
 
 def restore(site, directory, *options):
     source = (f"--from={site.url('store')}", f"--backup-key-file={site.key}")
-    raftkv("backup", "restore", *source, "--only=n1", MEMBER, f"--data-dir={site.root / directory}", *options)
+    target = ("--only=n1", MEMBER, f"--data-dir={site.root / directory}")
+    return raftkv("backup", "restore", *source, *target, *options)
 
 
 def recover(site, directory, *options):
     source = (f"--from={site.root / 'node'}", f"--backup-key-file={site.key}")
-    raftkv("cluster", "recover", "--unsafe", *source, MEMBER, f"--data-dir={site.root / directory}", *options)
+    target = (MEMBER, f"--data-dir={site.root / directory}")
+    return raftkv("cluster", "recover", "--unsafe", *source, *target, *options)
 
 
 @pytest.mark.parametrize("rebuild", [restore, recover])
@@ -225,13 +232,70 @@ def test_a_new_cluster_keeps_the_encryption_of_its_source(site, rebuild, encrypt
         (recover, ("--copy",), False),
         (restore, ("--snapshots=new",), True),
         (restore, ("--snapshots=new", "--copy"), False),
-        (restore, (), False),
+        (restore, ("--snapshots=none",), False),
+        (restore, ("--copy",), False),
+        (restore, (), True),
     ],
 )
 def test_a_new_cluster_needs_the_store_that_it_was_meant_to_have(site, rebuild, options, needs_store):
     site.run(**site.only("snapshots", "backup_key_file"))
     rebuild(site, "rebuilt", *options)
     if needs_store:
-        assert "set --snapshots none" in site.refusal("rebuilt")
+        assert "set --snapshots URL. To end them, set --snapshots none" in site.refusal("rebuilt")
         site.run("rebuilt", snapshots="none")
     site.run("rebuilt")
+
+
+@pytest.mark.parametrize("rebuild", [restore, recover])
+@pytest.mark.parametrize("mirror", ["new-mirror", "none"])
+def test_a_new_cluster_loses_its_mirror_only_by_name(site, protect, rebuild, mirror):
+    protect("snapshots", "mirror", "backup_key_file")
+    assert " --snapshots URL --mirror URL " in rebuild(site, "rebuilt", "--no-encrypt-data-dir")
+    settings = {"snapshots": site.url("new"), **site.only("backup_key_file")}
+    assert "set --mirror URL. To end it" in site.refusal("rebuilt", **settings)
+    site.run("rebuilt", **settings, mirror=mirror if mirror == "none" else site.url(mirror))
+    if mirror != "none":
+        assert site.url(mirror) in site.refusal("rebuilt", **settings)
+        site.run("rebuilt", **settings, mirror="none")
+    site.run("rebuilt", **settings)
+
+
+@pytest.mark.parametrize("rebuild", [restore, recover])
+@pytest.mark.parametrize("option", ["--copy", "--snapshots=none"])
+def test_a_copy_or_a_cluster_without_backups_needs_no_mirror(site, rebuild, option):
+    site.run(**site.only("snapshots", "mirror", "backup_key_file"))
+    (command,) = (line for line in rebuild(site, "rebuilt", option).splitlines() if "raftkv serve" in line)
+    assert command.endswith("/rebuilt …")
+    for _ in range(2):
+        site.run("rebuilt", snapshots=site.url("new"), **site.only("backup_key_file"))
+
+
+@pytest.mark.parametrize(("source", "needs_store"), [("store", True), ("download", False)])
+def test_a_local_cluster_needs_a_store_unless_it_comes_from_a_download(site, source, needs_store):
+    site.run(**site.only("snapshots", "mirror"))
+    with site.node(**site.only("snapshots", "mirror")) as node:
+        raftkv("backup", "create", "download", f"--endpoints={node.url}")
+    restore = partial(raftkv, "backup", "restore", f"--from={source}", "--no-strict")
+    advice = restore("--data-dir=local", "--nodes=1").splitlines()[-1]
+    assert advice.endswith("--snapshots URL -- --mirror URL" if needs_store else "--data-dir local")
+    assert read_salvaged(site.root / "local/n1").recovered.source_protections.has_backups == needs_store
+    restore("--data-dir=production", "--only=n1", MEMBER)
+    assert "set --snapshots none" in site.refusal("production")
+
+
+@pytest.mark.parametrize(("option", "is_kept"), [("--nodes=3", True), ("--snapshots=none", False)])
+def test_a_restore_ends_the_saved_store_of_a_local_cluster_only_by_name(site, option, is_kept):
+    site.run(**site.only("snapshots"))
+    (data_dir := site.root / "local").mkdir()
+    save_backups(data_dir, BackupSettings.of(site.url("store"), None))
+    raftkv("backup", "restore", "--from=store", "--data-dir=local", option)
+    assert have_backups_ended(data_dir) != is_kept
+
+
+def test_the_settings_of_a_promoted_mirror_are_accepted(site):
+    settings = site.only("snapshots", "mirror")
+    site.run(**settings)
+    promoted = with_mirror_promoted(tomlkit.dumps(settings))
+    assert with_mirror_promoted(promoted) == promoted
+    raftkv("cluster", "recover", "--unsafe", "--from=node", "--data-dir=rebuilt", MEMBER)
+    site.run("rebuilt", **tomllib.loads(promoted))

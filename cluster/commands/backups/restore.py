@@ -46,10 +46,9 @@ from cluster.local.data_directory import (
 from raftkv.backup.reading.recovery import Target
 from raftkv.config import NONE, unless_none
 from raftkv.config.load import Config, load
-from raftkv.kv.machine import Machine
 from raftkv.model import Member
 from raftkv.node.copies import Original, addresses_of
-from raftkv.node.restore import Revisions, keys_for
+from raftkv.node.restore import Restored, Revisions
 from raftkv.restore.restore import NewCluster, restore_from
 from raftkv.restore.source_check import LossPolicy
 from raftkv.restore.values import Destination, has_values
@@ -168,8 +167,8 @@ class _Options:
         return "long" if self.long_revisions else "auto"
 
     @property
-    def has_backups(self) -> bool:
-        return bool(unless_none(self.snapshots))
+    def has_backups(self) -> bool | None:
+        return self.snapshots != NONE if self.snapshots else None
 
     @property
     def values(self) -> Destination:
@@ -233,8 +232,8 @@ store unreachable, 1 unusable restore point or any other error."""
     "--snapshots",
     metavar="URL",
     help="Backup store for the new cluster. Offloaded values are copied to it. With --only, it also stores "
-    "the records that coordinate the restore if --from is read-only or full. [default: same as --from; for "
-    "`raftkv up`, DATA_DIR/store]",
+    "the records that coordinate the restore if --from is read-only or full. `none` ends the backups. "
+    "[default: same as --from; for `raftkv up`, DATA_DIR/store]",
 )
 @copy_option
 @loss_options
@@ -268,31 +267,32 @@ def restore(members: tuple[Member, ...], only: str | None, **others: Any) -> Non
 
 def _restore_members(options: _Options) -> None:
     directories = _directories(options.data_dir, options.members, options.only)
-    machine, _ = _restore_into(options, directories, options.members)
-    print_serve_commands(directories, machine, options.values, has_backups=options.has_backups)
+    store_url, restored = _restore_into(options, directories, options.members)
+    print_serve_commands(directories, restored, store_url)
     instruct("Start the members with the same --member list and a secret file as before.")
 
 
 def _restore_local_cluster(options: _Options) -> None:
-    data_dir, values = options.data_dir, options.values
+    data_dir = options.data_dir
     with locked(data_dir):
         layout = resolve_settings(data_dir, nodes=options.nodes, base_port=options.base_port).layout(data_dir)
-        machine, is_encrypted = _restore_into(options, layout.node_dirs(), layout.members())
-        uses_store = options.has_backups or has_values(machine)
-        save_backups(data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None)
-    # `raftkv up` finds the store in its own directory without being told.
-    arguments = _snapshots_argument(values) if options.has_backups and has_values(machine) else ""
-    if is_encrypted:
-        if key_file := backup_key_file():
-            arguments += f" --backup-key-file {shlex.quote(str(key_file))}"
-        arguments += " -- --encrypt-data-dir"
-    click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{arguments}")
+        store_url, restored = _restore_into(options, layout.node_dirs(), layout.members())
+        if store_url or options.snapshots or options.copy:  # Otherwise any saved store still applies.
+            save_backups(data_dir, BackupSettings.of(store_url, backup_key_file()) if store_url else None)
+    words = ["raftkv", "up", "--data-dir", str(data_dir)]
+    if restored.membership.has_backups and not store_url:  # Otherwise `raftkv up` finds the saved one.
+        words += ["--snapshots", "URL"]
+    if key_file := backup_key_file():
+        words += ["--backup-key-file", str(key_file)]
+    if serve_flags := _other_protections(restored):
+        words += ["--", *serve_flags]
+    click.echo(f"Start it with: {shlex.join(words)}")
 
 
 def _restore_into(
     options: _Options, directories: dict[str, Path], members: tuple[Member, ...]
-) -> tuple[Machine, bool]:
-    """Returns the restored state, and whether the directories are encrypted."""
+) -> tuple[str, Restored]:
+    """Also returns the URL of the new cluster's backup store, or "" if that is yet to be chosen."""
     new = NewCluster(
         members=members,
         directories=directories,
@@ -307,10 +307,10 @@ def _restore_into(
         loss=options.loss,
     )
     with ProgressBar(click.echo) as bar:
-        recovered, _ = restore_from(options.url, options.target, new, bar.report, bar.show)
+        recovered, restored = restore_from(options.url, options.target, new, bar.report, bar.show)
     if options.copy:
         explain_copy(Original(recovered.cluster, recovered.source_members), members)
-    return recovered.machine, keys_for(recovered, new.keys, may_decrypt=new.may_decrypt).encrypts
+    return new.store.url if options.has_backups or has_values(recovered.machine) else "", restored
 
 
 def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) -> dict[str, Path]:
@@ -323,15 +323,12 @@ def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) 
     return {only: data_dir}
 
 
-def print_serve_commands(
-    directories: dict[str, Path], machine: Machine, values: Destination, *, has_backups: bool
-) -> None:
-    """Shows how to start the members whose directories now hold the state of `machine`."""
-    store_argument = _snapshots_argument(values) if has_backups or has_values(machine) else ""
+def print_serve_commands(directories: dict[str, Path], restored: Restored, store_url: str) -> None:
+    """Shows how to start the members. `store_url` is "" unless their backup store has been chosen."""
+    flags = ["--snapshots", store_url or "URL"] if store_url or restored.membership.has_backups else []
     for name, directory in directories.items():
-        instruct(
-            f"  {name}: raftkv serve --name {name} --data-dir {shlex.quote(str(directory))}{store_argument} …"
-        )
+        words = ["--name", name, "--data-dir", str(directory), *flags, *_other_protections(restored)]
+        instruct(f"  {name}: raftkv serve {shlex.join(words)} …")
 
 
 def explain_copy(old: Original, members: tuple[Member, ...]) -> None:
@@ -344,5 +341,6 @@ def explain_copy(old: Original, members: tuple[Member, ...]) -> None:
             )
 
 
-def _snapshots_argument(values: Destination) -> str:
-    return f" --snapshots {shlex.quote(values.url or 'URL')}"
+def _other_protections(restored: Restored) -> list[str]:
+    flags = ["--mirror", "URL"] if restored.membership.has_mirror else []
+    return [*flags, "--encrypt-data-dir"] if restored.is_encrypted else flags

@@ -52,7 +52,7 @@ from raftkv.model import DiscardedBackup, Member, Protections
 from raftkv.node.copies import Original
 from raftkv.node.in_place import locked, old_data_in, set_aside
 from raftkv.node.peers.identity import name_in
-from raftkv.node.restore import KEEPS_ENCRYPTION, choose_revisions, keys_for, require_empty, restore
+from raftkv.node.restore import KEEPS_ENCRYPTION, Restored, choose_revisions, keys_for, require_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.node.succession import forget_verdict, generate_recovered_id, load_verdict, read_verdict
 from raftkv.raft.core.quorum import majority
@@ -114,10 +114,6 @@ class _Options:
     def values(self) -> Destination:
         url = unless_none(self.snapshots)
         return Destination.at(url, self.skip_lost) if url else Destination("", self.skip_lost)
-
-    def has_backups(self, disk: Salvaged, *, is_copy: bool) -> bool:
-        """Whether the new cluster's nodes need a backup store. A copy must not use that of the original."""
-        return bool(disk.recovered.source_protections.has_backups) and not is_copy and self.snapshots != NONE
 
 
 @click.command(
@@ -254,8 +250,8 @@ def recover(members: tuple[Member, ...], **others: Any) -> None:
         disk = _choose_disk([read_salvaged(old_data_in(source), keys) for source in options.sources])
         discarded = set[DiscardedBackup]()
         is_copy = options.copy or not _may_replace(options, disk, keys, discarded)
-        cluster = _create_cluster(options, disk, keys, discarded, is_copy=is_copy)
-    _report_recovery(options, disk, cluster, is_copy=is_copy)
+        restored = _create_cluster(options, disk, keys, discarded, is_copy=is_copy)
+    _report_recovery(options, disk, restored, is_copy=is_copy)
 
 
 @click.command(
@@ -356,8 +352,8 @@ def _possible_losses(
 
 def _create_cluster(
     options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[DiscardedBackup], *, is_copy: bool
-) -> str:
-    """Writes the new cluster's values and data directories, and returns its ID."""
+) -> Restored:
+    """Writes the new cluster's values and data directories."""
     cluster, data_dir = generate_recovered_id(), options.data_dir
     if has_values(disk.recovered.machine):
         _copy_values(
@@ -371,10 +367,13 @@ def _create_cluster(
     new_keys = keys_for(disk.recovered, keys, may_decrypt=may_decrypt())
     if new_keys != keys:
         click.echo(KEEPS_ENCRYPTION)
-    has_backups = options.has_backups(disk, is_copy=is_copy)
+    old = disk.recovered.source_protections
+    # A copy must not use the stores of the original.
+    has_backups = bool(old.has_backups) and not is_copy and options.snapshots != NONE
+    has_mirror = has_backups and old.has_mirror
     # Older data doesn't record this, but a node with a key encrypts its backups.
-    encrypts_backups = disk.recovered.source_protections.encrypts_backups or bool(keys.keys and disk.stores)
-    restored = restore(
+    encrypts_backups = old.encrypts_backups or bool(keys.keys and disk.stores)
+    return restore(
         disk.recovered,
         options.directories,
         options.members,
@@ -383,13 +382,12 @@ def _create_cluster(
         discarded=discarded,
         copy_of=_old_cluster(disk) if is_copy else None,
         disk_keys=new_keys,
-        protections=Protections(has_backups or None, encrypts_backups),
+        protections=Protections(has_backups or None, encrypts_backups, has_mirror=has_mirror),
         owned_like=data_dir if data_dir.exists() and data_dir.stat().st_uid else disk.directory,
     )
-    return restored.membership.cluster
 
 
-def _report_recovery(options: _Options, disk: Salvaged, cluster: str, *, is_copy: bool) -> None:
+def _report_recovery(options: _Options, disk: Salvaged, restored: Restored, *, is_copy: bool) -> None:
     machine = disk.recovered.machine
     if not is_copy:
         instruct(_WARNING)
@@ -401,9 +399,9 @@ def _report_recovery(options: _Options, disk: Salvaged, cluster: str, *, is_copy
     )
     if written_at := _last_write_time(disk):
         click.echo(f"last write on that disk: {written_at}")
-    click.echo(f"made: cluster {cluster} of {', '.join(options.directories)}")
-    has_backups = options.has_backups(disk, is_copy=is_copy)
-    print_serve_commands(options.directories, machine, options.values, has_backups=has_backups)
+    click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(options.directories)}")
+    uses_store = restored.membership.has_backups or has_values(machine)
+    print_serve_commands(options.directories, restored, options.values.url if uses_store else "")
     if is_copy:
         explain_copy(_old_cluster(disk), options.members)
         return

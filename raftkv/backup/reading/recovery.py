@@ -37,7 +37,7 @@ from raftkv.backup.reading.tokens import Download, staleness_of, tokens_at
 from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
-from raftkv.model import NO_PROTECTIONS, Member, Protections
+from raftkv.model import NO_PROTECTIONS, Member, Membership, Protections
 from raftkv.storage.snapshot.codec import Manifest, time_of
 
 LATEST: Final = "latest"
@@ -88,6 +88,7 @@ class Recovered:
     source_revision: int = 0
     source_members: tuple[Member, ...] = ()  # its latest members, if they are known
     source_protections: Protections = NO_PROTECTIONS  # its latest ones
+    is_from_own_store: bool = False  # It comes from that cluster's store or mirror, and not from a download.
     damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was skipped
 
     @property
@@ -247,13 +248,14 @@ class BackupHistory(Timeline):
                 'tokens: the backup has no valid administrator token. See "Recover from a lost administrator '
                 'token" in docs/operate/credential-rotation.md'
             )
-        last = view.last_membership()
+        last = view.last_membership() or Membership(self.cluster, (), ())
         return replace(
             recovered,
             target=replace(recovered.target, tokens_index=tokens_index),
-            source_level=FIRST_LEVEL if last is None else last.level,
-            source_members=() if last is None else last.members,
-            source_protections=NO_PROTECTIONS if last is None else last.protections,
+            source_level=last.level,
+            source_members=last.members,
+            source_protections=last.all_protections,
+            is_from_own_store=any(each.id == self.store.id() for each in (last.store, *last.copies) if each),
             source_revision=view.last_revision,
             damage=tuple(self.damage),
         )
