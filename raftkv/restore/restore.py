@@ -38,6 +38,7 @@ from raftkv.backup.reading.replay import Reporter, StepProgress
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
+from raftkv.levels import WITH_PROTECTIONS
 from raftkv.model import NO_PROTECTIONS, AutomaticRestore, DiscardedBackup, Member, Membership, Protections
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.peers.identity import generate_id, unfinished_claimant
@@ -255,11 +256,14 @@ class _Restore:
         """Writes the data directories. Once all are complete, but before a node can start from one, it calls
         `claim(name, claimant)` for each, which records in the store who has restored that member."""
         new, started_at = self.new, time.monotonic()
-        # The nodes of an automatic restore have their own settings.
-        keys = keys_for(recovered, new.keys, may_decrypt=new.may_decrypt or new.automatic is not None)
+        is_source_encrypted = bool(new.keys.keys) and snapshot_path(self.url) is None
+        # An older backup doesn't record whether the disks were encrypted, so its own encryption decides.
+        is_recorded = recovered.source_level >= WITH_PROTECTIONS
+        was_encrypted = recovered.source_protections.encrypts_disks if is_recorded else is_source_encrypted
+        may_decrypt = new.may_decrypt or new.automatic is not None  # Those nodes have their own settings.
+        keys = keys_for(new.keys, was_encrypted=was_encrypted, may_decrypt=may_decrypt)
         if keys != new.keys:
             self.report(KEEPS_ENCRYPTION)
-        is_source_encrypted = bool(keys.keys) and snapshot_path(self.url) is None
         restored = restore(
             recovered,
             new.directories,

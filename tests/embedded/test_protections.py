@@ -224,6 +224,18 @@ def test_a_new_cluster_keeps_the_encryption_of_its_source(site, rebuild, encrypt
     site.run("kept", **site.only("snapshots", "backup_key_file"), encrypt_data_dir=encrypts_disk or None)
 
 
+@pytest.mark.parametrize("protect", ["previous release"], indirect=True)
+def test_an_older_encrypted_backup_gets_plaintext_disks_only_by_name(site, protect):
+    protect("snapshots", "backup_key_file")
+    restore(site, "restored")
+    restore(site, "plain", "--no-encrypt-data-dir")
+    recover(site, "recovered")  # The disk shows that it is not encrypted.
+    assert [site.is_encrypted(each) for each in ("restored", "plain", "recovered")] == [True, False, False]
+    settings = site.only("snapshots", "backup_key_file")
+    assert "set --no-encrypt-data-dir" in site.refusal("restored", **settings)
+    site.run("restored", **settings, encrypt_data_dir=False)
+
+
 @pytest.mark.parametrize(
     ("rebuild", "options", "needs_store"),
     [

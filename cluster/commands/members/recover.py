@@ -364,10 +364,10 @@ def _create_cluster(
         _check_still_lost(_old_cluster(disk), assume_lost=options.assume_lost)
     if options.in_place:
         click.echo(f"kept: the old data, in {set_aside(data_dir)}")
-    new_keys = keys_for(disk.recovered, keys, may_decrypt=may_decrypt())
+    old = disk.recovered.source_protections
+    new_keys = keys_for(keys, was_encrypted=old.encrypts_disks, may_decrypt=may_decrypt())
     if new_keys != keys:
         click.echo(KEEPS_ENCRYPTION)
-    old = disk.recovered.source_protections
     # A copy must not use the stores of the original.
     has_backups = bool(old.has_backups) and not is_copy and options.snapshots != NONE
     has_mirror = has_backups and old.has_mirror
