@@ -146,6 +146,24 @@ def test_backups_become_plaintext_only_by_name(site, protect):
     site.run(snapshots=site.url("new"))
 
 
+@pytest.mark.parametrize("protect", ["previous release"], indirect=True)
+@pytest.mark.parametrize("is_encrypted", [True, False])
+def test_an_upgrade_during_an_outage_of_the_store_does_not_end_its_encryption(site, protect, is_encrypted):
+    protect("snapshots", *(["backup_key_file"] if is_encrypted else []))
+    away = (site.root / "store").rename(site.root / "away")
+    with site.node(**site.only("snapshots")) as node:
+        wait_until(lambda: node.client.status()["protocol_level"] == protocol.PROTOCOL)
+        away.rename(site.root / "store")
+        if is_encrypted:
+            wait_until(lambda: node.client.status()["encrypted"])
+        copy = ("backup", "create", site.root / "copy", f"--endpoints={node.url}")
+        raftkv(*copy, code=2 if is_encrypted else 0)
+    if is_encrypted:
+        assert "set --backup-key-file none" in site.refusal(snapshots=site.url("new"))
+    else:
+        site.run(snapshots=site.url("new"))
+
+
 def test_a_move_to_another_store_needs_only_its_url(site, protect):
     protect("snapshots")
     site.run(snapshots=site.url("new"))
