@@ -15,6 +15,7 @@ contradict each other, and it stops if its journal or its identity disappears wh
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 import sys
 from collections.abc import Callable, Sequence
@@ -25,19 +26,21 @@ from pathlib import Path
 from msgspec import structs
 
 from raftkv.errors import READMIT, ConfigError, Fatal, abandoned_history
-from raftkv.model import Membership
+from raftkv.model import Membership, StoreIdentity
 from raftkv.node import in_place, startup
 from raftkv.node.copies import Original, load_original
 from raftkv.node.peers.forming import Persist
-from raftkv.node.peers.identity import FILE as IDENTITY_FILE
 from raftkv.node.peers.identity import (
+    DATA_DIRECTORIES,
     Stored,
     begin_join,
     check_same_node,
+    load,
     load_or_create,
     reconcile,
     record_founding,
 )
+from raftkv.node.peers.identity import FILE as IDENTITY_FILE
 from raftkv.node.protections import ProtectionSettings
 from raftkv.node.restore import copy_snapshot
 from raftkv.node.rollback_detection import Witness, check_watermark, enforced_watermarks, load_witness
@@ -120,9 +123,7 @@ class DataDirectory:
                 raise abandoned_history(name, witness.opposed_by)
             check_watermark(witness.marks, name, stored.identity.instance, last_index)
             if memberships:
-                # The log of a node that has just joined is older than the membership that added it.
-                latest = max(filter(None, (*memberships, stored.joined)), key=lambda each: each.version)
-                _check_protections(protections, latest, is_encrypted(disk.names(), disk.read))
+                _check_disk(protections, disk, stored, memberships)
 
         # If `cluster recover` was interrupted here, this brings back the data that it had set aside.
         in_place.check_not_running(path)  # Opening the journal already writes to it.
@@ -192,6 +193,29 @@ class DataDirectory:
         startup.bootstrap(self.opened.wal, action.membership)
         self.opened = _install_restore(self.path, self.stored, self.opened, action.membership, self.keys)
         self.stored = record_founding(self.path, self.stored, action.membership, action.joined)
+
+
+def check_protections(path: Path, name: str, settings: ProtectionSettings) -> StoreIdentity | None:
+    """Raises ConfigError if `open` would for an omitted protection. It writes nothing, and the node may be
+    running. Returns the backup store on record. Raises OSError, SnapshotDamaged or Fatal."""
+    if not all(os.path.exists(path / each) for each in (IDENTITY_FILE, *DATA_DIRECTORIES)):
+        return None
+    stored, keys = load(path, name), settings.keys
+    with (
+        closing(OsDisk(path / "journal")) as disk,
+        closing(DirectoryStore.open(path / "snapshots", keys)) as store,
+    ):
+        memberships = startup.read_memberships(disk, store, keys)
+        return _check_disk(settings, disk, stored, memberships).store if memberships else None
+
+
+def _check_disk(
+    settings: ProtectionSettings | None, journal: OsDisk, stored: Stored, memberships: Sequence[Membership]
+) -> Membership:
+    # The log of a node that has just joined is older than the membership that added it.
+    latest = max(filter(None, (*memberships, stored.joined)), key=lambda each: each.version)
+    _check_protections(settings, latest, is_encrypted(journal.names(), journal.read))
+    return latest
 
 
 def _check_protections(settings: ProtectionSettings | None, membership: Membership, encrypted: bool) -> None:

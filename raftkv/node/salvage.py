@@ -20,15 +20,12 @@ from msgspec.structs import replace
 from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.errors import BadRequest
 from raftkv.model import BOOTSTRAP_INDEX, Predecessor, StoreList
-from raftkv.node.startup import Checkpoint
+from raftkv.node.startup import LOG_BYTES_KEPT, Checkpoint
 from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.storage.journal.disk import OsDisk
 from raftkv.storage.journal.opening import read_all
 from raftkv.storage.journal.recovery import is_encrypted
 from raftkv.storage.snapshot.directory import DirectoryStore
-
-# A full node's journal does not fit in its memory beside the state, so entries are applied as they are read.
-LOG_BYTES_KEPT = 4 << 20
 
 
 class LogEnd(NamedTuple):

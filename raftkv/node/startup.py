@@ -35,6 +35,7 @@ from raftkv.raft.messages import MEMBERSHIP, NO_OP
 from raftkv.raft.snapshots.retention import SNAPSHOTS_KEPT
 from raftkv.storage.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.storage.journal.disk import Volume
+from raftkv.storage.journal.opening import read_all
 from raftkv.storage.journal.record import INDEX, LogEntry
 from raftkv.storage.journal.replay import Overflow
 from raftkv.storage.journal.wal import Wal
@@ -49,6 +50,8 @@ log = logging.getLogger("raftkv.snapshot")
 # The entries that stay in memory may take this share of what is available. They are yet to be applied, and
 # tiny keys take several times more memory in the state than in the log.
 AVAILABLE_SHARE_DIVISOR = 4
+# What a command keeps of a log while it reads on. All of it would not fit in the container of a full node.
+LOG_BYTES_KEPT = 4 << 20
 
 # Receives the disk's memberships and its last log index, and raises to refuse the start. The first membership
 # is the oldest, and is committed.
@@ -88,6 +91,14 @@ def open_state(
     except BaseException:
         wal.close()
         raise
+
+
+def read_memberships(disk: Volume, store: DirectoryStore, keys: DiskKeys) -> list[Membership]:
+    """Returns the memberships in the snapshots and the log, in any order. It needs little memory, and takes
+    no lock, so the files of a running node may look damaged. Raises like `open_state`."""
+    older = _Memberships(disk.directory)
+    older.apply(read_all(disk, keys, older).entries)
+    return [*older.found, *(each.membership for each in store.list())]
 
 
 def bootstrap(wal: Wal, membership: Membership) -> None:
@@ -183,6 +194,22 @@ def _read_membership(payload: bytes, index: int, directory: str) -> Membership:
             f"entry {index} of the journal in {directory} can't be read: {error}. If a newer release wrote "
             "it, run that release"
         ) from error
+
+
+class _Memberships:
+    """Keeps only the memberships of a log that is read. Implements `journal.replay.Overflow`."""
+
+    def __init__(self, directory: str) -> None:
+        self.bytes_kept = LOG_BYTES_KEPT
+        self.found: list[Membership] = []
+        self._directory = directory
+
+    def apply(self, entries: Sequence[LogEntry]) -> None:
+        self.found += (each for _, each in _memberships_after(0, entries, self._directory))
+
+    def fit_into_memory(self) -> None: ...
+    def accept(self, entries: Sequence[LogEntry], *, has_journal: bool) -> None: ...
+    def commit(self) -> None: ...
 
 
 class Checkpoint:

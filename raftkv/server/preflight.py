@@ -1,4 +1,4 @@
-"""`raftkv serve --check`: finds the mistakes that would leave a node running but unusable.
+"""`raftkv serve --check`: finds the mistakes that would stop a node, or leave it running but unusable.
 
 Whether an advertised address leads to a node depends on DNS, NAT and proxies, so it can't be judged from the
 settings. The check listens on the node's ports for a moment, with its real certificates, and connects to its
@@ -13,20 +13,27 @@ import errno
 import os
 import ssl
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.layout.store import BackupStore
 from raftkv.config.load import Config, wildcard_warnings
+from raftkv.errors import ConfigError, RaftkvError
 from raftkv.model import Member
 from raftkv.net.addresses import Address, both_families, parse_address
 from raftkv.net.resolver import Resolver
 from raftkv.net.servers import stop_listening
 from raftkv.net.tls.credentials import Security
 from raftkv.node.copies import reject_address_of_original
+from raftkv.node.data_directory import check_protections
 from raftkv.node.peers.identity import reject_foreign_directory
+from raftkv.node.protections import KEY_ADVICE, ProtectionSettings
+from raftkv.node.store_jobs import asks_for_key
+from raftkv.restore.later_writes import location_of
 from raftkv.server.client_url import TIMEOUT_S, Failure, ProbeFailed, connect, describe, probe
-from raftkv.server.wiring import issuers_of, security_of
+from raftkv.server.wiring import disk_keys, issuers_of, security_of, store_environment
 
 READ_BYTES = 64 << 10  # more than any message of the check
 _ANY_CLUSTER = ""  # as the `cluster_id` of `probe`
@@ -55,6 +62,12 @@ def check(config: Config, *, storage: bool = False) -> Findings:
         errors=[*_certificate_errors(security), *wildcards],
         warnings=[warning for warning in config.warnings if warning not in wildcards],
     )
+    try:
+        _check_protections(config)
+    except ConfigError as error:
+        findings.errors.append(str(error))
+    except (RaftkvError, OSError) as error:  # A running node may have replaced a file meanwhile.
+        findings.warnings.append(f"could not compare the settings with {config.data_dir}: {error}")
     if storage or tries_this_machine(config):
         findings.errors += _data_directory_errors(config)
     if tries_this_machine(config):
@@ -69,6 +82,22 @@ def tries_this_machine(config: Config) -> bool:
     """Whether the check covers this machine's ports and data directory. It doesn't for a single member,
     because that is how the Helm chart checks its settings, in a job without the nodes' volumes."""
     return len(config.members) > 1
+
+
+def _check_protections(config: Config) -> None:
+    """Raises ConfigError if the node would not start because the settings omit a protection of its data."""
+    settings = ProtectionSettings(
+        bool(config.snapshots), bool(config.mirror), disk_keys(config), config.declined
+    )
+    store = check_protections(config.data_dir, config.name, settings)
+    # Older data doesn't record that its store is encrypted. The store in the settings is tested anyway.
+    if store is not None and settings.omits_key and store.url != location_of(config.snapshots or ""):
+        try:
+            with closing(open_bucket(store.url, store_environment(config))) as bucket:
+                BackupStore(bucket).id()
+        except RaftkvError as error:
+            if asks_for_key(error):
+                raise ConfigError(KEY_ADVICE) from None
 
 
 def _certificate_errors(security: Security) -> Iterator[str]:

@@ -17,6 +17,7 @@ from raftkv.errors import ConfigError
 from raftkv.levels import LEVEL_MIN
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.salvage import read_salvaged
+from raftkv.node.startup import LOG_BYTES_KEPT
 from raftkv.raft import protocol
 from tests.support.waiting import wait_until
 
@@ -59,6 +60,15 @@ class Site:
         with pytest.raises(ConfigError) as caught, self.node(directory, **settings):
             pass
         return str(caught.value)
+
+    def check(self, *names, option="--check", code=0, **settings):
+        """Runs `serve --check` with the named settings of the site, and any others."""
+        variables = {
+            f"RAFTKV_{name.upper()}": "true" if value is True else str(value)
+            for name, value in (self.only(*names) | settings).items()
+        }
+        flags = ("--name=n1", MEMBER, f"--data-dir={self.root / 'node'}")
+        return raftkv("serve", option, *flags, code=code, RAFTKV_SECRET="s" * 32, **variables)
 
     def files(self, directory):
         paths = (self.root / directory).rglob("*")
@@ -191,6 +201,48 @@ def test_one_refusal_names_every_omission_and_changes_no_file(site):
     refusal = site.refusal(**site.only("backup_key_file"))
     assert site.files("node") == before
     assert all(flag in refusal for flag in ("--snapshots none", "--mirror none", "--no-encrypt-data-dir"))
+
+
+@pytest.mark.parametrize("option", ["--check", "--check-storage"])
+def test_a_check_rejects_what_the_start_would(site, protect, option):
+    check = partial(site.check, option=option)
+    assert check() == "the settings are valid\n"
+    assert not (site.root / "node").exists()
+    protect(*site.settings)
+    before = site.files("node")
+    assert site.refusal(**site.only("backup_key_file")) in check("backup_key_file", code=2)
+    assert "--mirror none" in check("snapshots", "backup_key_file", "encrypt_data_dir", code=2)
+    assert "key" in check("snapshots", "mirror", code=2)
+    check("backup_key_file", snapshots="none", encrypt_data_dir="false")
+    assert site.files("node") == before
+    with site.node(**site.settings):
+        assert "warning" not in check(*site.settings)
+        assert "--no-encrypt-data-dir" in check("snapshots", "mirror", "backup_key_file", code=2)
+
+
+@pytest.mark.parametrize("is_encrypted", [True, False])
+def test_a_check_rejects_a_move_to_plaintext(site, protect, is_encrypted):
+    protect("snapshots", *(["backup_key_file"] if is_encrypted else []))
+    output = site.check(snapshots=site.url("new"), code=2 if is_encrypted else 0)
+    assert ("set --backup-key-file none" in output) == is_encrypted
+
+
+def test_a_check_reads_the_latest_record_in_a_long_journal(site):
+    site.run(**site.only("snapshots"))
+    with site.node(snapshots="none") as node:
+        for _ in range(3 * LOG_BYTES_KEPT >> 19):
+            node.client.put("large", bytes(1 << 19))
+    site.run(snapshots="none")
+    site.check()
+    site.run(**site.only("snapshots"))
+    site.check(code=2)
+
+
+def test_a_check_says_that_it_could_not_read_the_data(site):
+    site.run()
+    for segment in site.root.glob("node/journal/*.journal"):
+        segment.write_bytes(b"damaged" * 100)
+    assert "could not compare the settings" in site.check()
 
 
 def test_a_cluster_without_protections_accepts_their_end(site):

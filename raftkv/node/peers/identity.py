@@ -99,7 +99,7 @@ def load_or_create(directory: Path, name: str, *, generate: Callable[[], str] = 
         if (directory / UNFINISHED).exists():
             _finish_or_reject(directory)
         if (directory / FILE).exists():
-            return _load(directory / FILE, name)
+            return load(directory, name)
         _reject_data_without_identity(directory)
         reject_foreign_directory(directory)
         stored = Stored(Identity(name, instance=generate(), cluster=""), founding=None)
@@ -248,7 +248,9 @@ def adopt(directory: Path, name: str, founding: Membership) -> Stored:
     return stored
 
 
-def _load(path: Path, name: str) -> Stored:
+def load(directory: Path, name: str) -> Stored:
+    """Raises OSError, or like `load_or_create`."""
+    path = directory / FILE
     content = path.read_bytes()
     try:
         file_format = msgspec.json.decode(content, type=_Format).format
@@ -269,7 +271,7 @@ def _load(path: Path, name: str) -> Stored:
         )
     if file.name != name:
         raise ConfigError(
-            f"the data directory {path.parent} belongs to the node {file.name}, but this node was started as "
+            f"the data directory {directory} belongs to the node {file.name}, but this node was started as "
             f"{name}: use --name {file.name}, or another --data-dir"
         )
     cluster = file.founding.cluster if file.founding is not None else ""

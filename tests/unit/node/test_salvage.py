@@ -14,8 +14,8 @@ from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import StoreIdentity
-from raftkv.node.salvage import LOG_BYTES_KEPT, read_salvaged
-from raftkv.node.startup import bootstrap, sync
+from raftkv.node.salvage import read_salvaged
+from raftkv.node.startup import LOG_BYTES_KEPT, bootstrap, sync
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import COMMANDS
 from raftkv.storage.journal.disk import OsDisk
