@@ -192,7 +192,8 @@ snapshots:
 restore:
   # Restore a backup into empty volumes before the cluster starts for the first time.
   enabled: false
-  # Backup store to restore from. Defaults to snapshots.url.
+  # Backup store to restore from. Defaults to snapshots.url. Unless this is a copy, set snapshots.url and config.mirror
+  # if the original had them, or set them to "" to end them.
   from: ""
   # ID prefix of the cluster to restore. Set this if the backup store contains more than one cluster, for example
   # after a previous restore.

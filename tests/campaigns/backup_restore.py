@@ -193,7 +193,7 @@ def _cluster_of(data_dir: Path, name: str) -> str:
 def _cluster(
     data_dir: Path, url: str | None, environment: Mapping[str, str], base_port: int | None = None
 ) -> LocalCluster:
-    args = () if url is None else ("--snapshots", url)
+    args = ("--snapshots", url or "none")
     return LocalCluster(data_dir, base_port=base_port or find_base_port(), extra_args=args, env=environment)
 
 

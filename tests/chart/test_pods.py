@@ -248,7 +248,7 @@ def test_empty_volumes_are_restored_from_a_snapshot_only_once(namespace: Namespa
     unfinished.parent.mkdir(parents=True)
     unfinished.write_text("cut short")  # left by a node that crashed during a restore
 
-    namespace.install({**VALUES, "restore": restore})
+    namespace.install({**VALUES, "snapshots": {"url": ""}, "restore": restore})
     namespace.wait_ready()
     assert namespace.get(f"{namespace.url(1)}/v1/kv/kept") == (200, b"1")
     assert namespace.get(f"{namespace.url(2)}/v1/kv/later")[0] == 404
@@ -262,7 +262,7 @@ def test_empty_volumes_are_restored_from_a_snapshot_only_once(namespace: Namespa
 
     namespace.uninstall()
     namespace.delete_volume(2)
-    namespace.install({**VALUES, "restore": restore})
+    namespace.install({**VALUES, "snapshots": {"url": ""}, "restore": restore})
     namespace.wait(lambda: namespace.restarts[2] >= 1)
     assert "was restored already" in namespace.log(2)
     assert "the volume stays empty" in namespace.log(2)
@@ -273,7 +273,7 @@ def test_empty_volumes_are_restored_from_a_snapshot_only_once(namespace: Namespa
     namespace.uninstall()
     for ordinal in range(3):
         namespace.delete_volume(ordinal)
-    namespace.install({**VALUES, "restore": restore})
+    namespace.install({**VALUES, "snapshots": {"url": ""}, "restore": restore})
     for url in (f"{namespace.url(ordinal)}/readyz" for ordinal in range(3)):
         namespace.wait(lambda url=url: b"a cluster that it is added to" in namespace.get(url)[1])
     assert "restore.newClusterId is used up" in namespace.log(0)

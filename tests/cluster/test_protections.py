@@ -89,7 +89,7 @@ def test_a_cluster_that_was_restored_without_its_key_makes_no_plaintext_copy(tmp
         wait_until(lambda: old.status("n1")["log_archive"]["index"])
         unverified = invoke("backup", "verify", endpoint)
         assert (unverified.exit_code, "--backup-key-file" in unverified.stderr) == (1, True)
-    target = (f"--data-dir={tmp_path}/new", "--nodes=1", f"--base-port={port}")
+    target = (f"--data-dir={tmp_path}/new", "--nodes=1", f"--base-port={port}", "--snapshots=none")
     assert invoke("backup", "restore", f"--from={store}", key, *target).exit_code == 0
     with LocalCluster(tmp_path / "new", nodes=1, base_port=port) as new:
         new.start_all()
@@ -127,7 +127,7 @@ def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
     restored = raftkv(*restore, f"--base-port={port}")
     _, _, advice = restored.stdout.partition("Start it with: raftkv up")
     assert "--encrypt-data-dir" in advice
-    assert raftkv("up", "-d", *advice.split()).returncode == 0
+    assert raftkv("up", "-d", *advice.replace("URL", "new-store").split()).returncode == 0
     raftkv("down", "--data-dir=restored")
 
     reason = up(code=1)

@@ -201,7 +201,7 @@ def test_revoked_token_stays_revoked_after_a_restore(tmp_path: Path) -> None:
         backup_restore.wait_archived(old)
         old.kill_all()
     args = ("--from", url, "--data-dir", str(tmp_path / "new"), "--base-port", str(base_port))
-    result = run_text("restore", *args, "--nodes", "1", "--to-revision", str(revision))
+    result = run_text("restore", *args, "--nodes", "1", "--to-revision", str(revision), "--snapshots=none")
     assert result.returncode == 0, result.stderr
     with LocalCluster(tmp_path / "new", nodes=1, base_port=base_port, auth=True) as new:
         new.start_all()

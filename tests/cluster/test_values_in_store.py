@@ -73,7 +73,8 @@ def test_values_are_mirrored_repaired_and_restored(tmp_path: Path, monkeypatch: 
     assert "Affected keys: 'large'" in refused
     assert not list((new / "store" / "objects").glob("values.*"))
     command(*restore, "--skip-lost-values")
-    with running(new, (new / "store").as_uri(), "--scrub-interval", "1s", base_port=port) as (_, client):
+    flags = ("--scrub-interval=1s", "--mirror=none")
+    with running(new, (new / "store").as_uri(), *flags, base_port=port) as (_, client):
         assert "is missing" in wait_until(lambda: alarms(client).get("values_lost"), "no alarm")
         client.put("large", io.BytesIO(LARGE))
         wait_until(lambda: not alarms(client), "the alarm stays")

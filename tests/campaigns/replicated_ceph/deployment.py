@@ -130,7 +130,10 @@ class Deployment:
         self.ceph.kill("osd.0", "mon.c")
         store = ("--snapshots", (self._root / "new-store").as_uri())
         with LocalCluster(
-            self._root / "restored", nodes=1, base_port=find_base_port(1), extra_args=(*store, *FLAGS)
+            self._root / "restored",
+            nodes=1,
+            base_port=find_base_port(1),
+            extra_args=(*store, "--mirror=none", *FLAGS),
         ) as restored:
             member = f"n1={restored.raft_address('n1')},{restored.api_url('n1')}"
             target = ("--data-dir", restored.node_dir("n1"), "--only", "n1", "--member", member, *store)
