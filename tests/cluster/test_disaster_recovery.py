@@ -91,6 +91,8 @@ def test_up_remembers_the_key_of_restored_offloaded_values(port):  # noqa: F811
     down()
     shutil.rmtree(DATA)
     detach("--nodes=1", f"--base-port={port}", "--restore-from=kept", "--backup-key-file=keys")
+    with SyncClient(url) as client:
+        assert client.get("large").value == value
     down()
     detach()
     with SyncClient(url) as client:

@@ -348,8 +348,9 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
         encrypts=options.encrypts_data,
     )
     if backups.url is None and not options.overrides_store and has_offloaded_values(data_dir):
-        # The restore has created the default store, so later runs need its key.
-        backups = replace(backups, to_save=BackupSettings.of(store, backups.key_file))
+        # The restore has created the default store, so this run needs it, and later runs its key.
+        to_save = BackupSettings.of(store, backups.key_file)
+        backups = replace(backups, url=store, to_save=to_save, have_ended=False)
         save_backups(data_dir, backups.to_save)
     return backups
 
