@@ -43,7 +43,6 @@ from raftkv.model import NO_PROTECTIONS, AutomaticRestore, DiscardedBackup, Memb
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.peers.identity import generate_id, unfinished_claimant
 from raftkv.node.restore import (
-    KEEPS_ENCRYPTION,
     Restored,
     Revisions,
     choose_revisions,
@@ -261,9 +260,6 @@ class _Restore:
         is_recorded = recovered.source_level >= WITH_PROTECTIONS
         was_encrypted = recovered.source_protections.encrypts_disks if is_recorded else is_source_encrypted
         may_decrypt = new.may_decrypt or new.automatic is not None  # Those nodes have their own settings.
-        keys = keys_for(new.keys, was_encrypted=was_encrypted, may_decrypt=may_decrypt)
-        if keys != new.keys:
-            self.report(KEEPS_ENCRYPTION)
         restored = restore(
             recovered,
             new.directories,
@@ -272,7 +268,7 @@ class _Restore:
             discarded=discarded,
             automatic=new.automatic and replace(new.automatic, restored=record),
             copy_of=Original(recovered.cluster, recovered.source_members) if new.is_copy else None,
-            disk_keys=keys,
+            disk_keys=keys_for(new.keys, self.report, inherits=was_encrypted and not may_decrypt),
             protections=replace(_stores_to_keep(recovered, new), encrypts_backups=is_source_encrypted),
             claim=claim,
             progress=self.progress,

@@ -79,7 +79,7 @@ def check(config: Config, *, storage: bool = False) -> Findings:
 
 
 def tries_this_machine(config: Config) -> bool:
-    """Whether the check covers this machine's ports and data directory. It doesn't for a single member,
+    """Whether the check tries this machine's ports, directories and stores. It doesn't for a single member,
     because that is how the Helm chart checks its settings, in a job without the nodes' volumes."""
     return len(config.members) > 1
 

@@ -52,7 +52,7 @@ from raftkv.model import DiscardedBackup, Member, Protections
 from raftkv.node.copies import Original
 from raftkv.node.in_place import locked, old_data_in, set_aside
 from raftkv.node.peers.identity import name_in
-from raftkv.node.restore import KEEPS_ENCRYPTION, Restored, choose_revisions, keys_for, require_empty, restore
+from raftkv.node.restore import Restored, choose_revisions, keys_for, require_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.node.succession import forget_verdict, generate_recovered_id, load_verdict, read_verdict
 from raftkv.raft.core.quorum import majority
@@ -280,8 +280,8 @@ def abandon(cluster: str, data_dir: Path) -> None:
             return
         if verdict.cluster != cluster:
             raise BadRequest(f"this member has stopped for cluster {verdict.cluster}, not for {cluster!r}")
-        own = read_salvaged(data_dir, disk_keys()).recovered
-        answers = _ask(Original(own.cluster, own.source_members))
+        own = _old_cluster(read_salvaged(data_dir, disk_keys()))
+        answers = _ask(own)
         if answers.successors:
             raise BadRequest(
                 f"the new cluster still runs at {', '.join(sorted(answers.successors))}: stop those nodes "
@@ -365,9 +365,6 @@ def _create_cluster(
     if options.in_place:
         click.echo(f"kept: the old data, in {set_aside(data_dir)}")
     old = disk.recovered.source_protections
-    new_keys = keys_for(keys, was_encrypted=old.encrypts_disks, may_decrypt=may_decrypt())
-    if new_keys != keys:
-        click.echo(KEEPS_ENCRYPTION)
     # A copy must not use the stores of the original.
     has_backups = bool(old.has_backups) and not is_copy and options.snapshots != NONE
     has_mirror = has_backups and old.has_mirror
@@ -381,7 +378,7 @@ def _create_cluster(
         abandons=True,
         discarded=discarded,
         copy_of=_old_cluster(disk) if is_copy else None,
-        disk_keys=new_keys,
+        disk_keys=keys_for(keys, click.echo, inherits=old.encrypts_disks and not may_decrypt()),
         protections=Protections(has_backups or None, encrypts_backups, has_mirror=has_mirror),
         owned_like=data_dir if data_dir.exists() and data_dir.stat().st_uid else disk.directory,
     )

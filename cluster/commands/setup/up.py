@@ -319,10 +319,6 @@ def _resolve_backups(options: _UpOptions) -> _BackupPlan:
     if options.no_snapshots:
         warn(f"tiered storage needs {chosen.url}, so --no-snapshots is ignored.")
     is_key_wrong = has_members(options.data_dir) and _warn_of_wrong_key(chosen)
-    return _plan_backups(options, chosen, is_key_wrong=is_key_wrong)
-
-
-def _plan_backups(options: _UpOptions, chosen: BackupSettings, *, is_key_wrong: bool) -> _BackupPlan:
     key_file = Path(chosen.key_file) if chosen.key_file else options.backup_key_file
     to_save = None if options.overrides_store else chosen
     return _BackupPlan(chosen.url, key_file, chosen.variables, to_save, is_key_wrong)
@@ -337,16 +333,7 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
     if options.restore_from is None:
         return backups
     store = backups.url or own_store(data_dir).as_uri()
-    _restore(
-        settings.layout(data_dir),
-        options.restore_from,
-        old_cluster=options.cluster,
-        key_file=backups.key_file,
-        store=store,
-        is_copy=options.copy,
-        accept_loss=options.accept_loss,
-        encrypts=options.encrypts_data,
-    )
+    _restore(options, settings.layout(data_dir), options.restore_from, backups.key_file, store)
     if backups.url is None and not options.overrides_store and has_offloaded_values(data_dir):
         # The restore has created the default store, so this run needs it, and later runs its key.
         to_save = BackupSettings.of(store, backups.key_file)
@@ -487,17 +474,7 @@ def _renew_certificates(directory: Path) -> None:
         report(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
 
 
-def _restore(
-    layout: Layout,
-    url: str,
-    *,
-    old_cluster: str,
-    key_file: Path | None,
-    store: str,
-    is_copy: bool,
-    accept_loss: int | None,
-    encrypts: bool | None,
-) -> None:
+def _restore(options: _UpOptions, layout: Layout, url: str, key_file: Path | None, store: str) -> None:
     """Fills the nodes' directories from the backup at `url`. Offloaded values are copied from there to
     `store`."""
     # Imported here, because most runs restore nothing.
@@ -515,10 +492,10 @@ def _restore(
             members=layout.members(),
             directories=layout.node_dirs(),
             store=Destination.at(store),
-            keys=DiskKeys(keys, encrypts=bool(encrypts and keys)),
-            may_decrypt=encrypts is False,
-            is_copy=is_copy,
+            keys=DiskKeys(keys, encrypts=bool(options.encrypts_data and keys)),
+            may_decrypt=options.encrypts_data is False,
+            is_copy=options.copy,
             is_local=True,
-            loss=loss_policy(accept_loss),
+            loss=loss_policy(options.accept_loss),
         )
-        restore_from(url, Target(cluster=old_cluster), new, bar.report, bar.show)
+        restore_from(url, Target(cluster=options.cluster), new, bar.report, bar.show)
