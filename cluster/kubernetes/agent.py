@@ -128,8 +128,8 @@ class Agent:
             revision=machine.revision,
             has_writes=has_client_writes(machine.revision, lambda: not machine.keys),
             log_end=tuple(disk.last),
-            voters=disk.voters,
-            members=tuple(each.name for each in disk.recovered.source_members),
+            voters=disk.recovered.source.voters,
+            members=disk.recovered.source.names,
         )
 
     def _initial_membership(self, directory: Path) -> Membership | None:

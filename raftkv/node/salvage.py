@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from raftkv.backup.reading.recovery import Recovered, Target
 from raftkv.errors import BadRequest
 from raftkv.model import BOOTSTRAP_INDEX, Predecessor, StoreList
@@ -46,7 +44,7 @@ class Salvaged:
     committed: int
     recovered: Recovered
     stores: StoreList | None = None
-    voters: tuple[str, ...] = ()
+    is_encrypted: bool = False
     predecessors: tuple[Predecessor, ...] = ()
 
 
@@ -78,9 +76,7 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
         ranges=0,  # This and the next two describe a restore from a backup store.
         time_ms=0,
         target=Target(),
-        source_level=membership.level,
-        source_members=membership.members,
-        source_protections=replace(membership.all_protections, encrypts_disks=encrypted),
+        source=membership,
     )
     return Salvaged(
         directory,
@@ -88,6 +84,6 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
         committed=max(journal.commit_index, start),
         recovered=recovered,
         stores=membership.stores,
-        voters=membership.voters,
+        is_encrypted=encrypted,
         predecessors=membership.predecessors,
     )

@@ -12,7 +12,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
-from raftkv.model import ETCD_CLUSTER
+from raftkv.model import ETCD_CLUSTER, Membership
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.restore.locations import local_path
 from raftkv.restore.survivors import count_survivors
@@ -74,7 +74,7 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
         ranges=0,
         time_ms=0,
         target=target,
-        source_level=level,
+        source=Membership(ETCD_CLUSTER, (), (), level=level),
     )
 
 

@@ -39,7 +39,15 @@ from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.repair.check import Check
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
 from raftkv.levels import WITH_PROTECTIONS
-from raftkv.model import NO_PROTECTIONS, AutomaticRestore, DiscardedBackup, Member, Membership, Protections
+from raftkv.model import (
+    NO_MEMBERSHIP,
+    NO_PROTECTIONS,
+    AutomaticRestore,
+    DiscardedBackup,
+    Member,
+    Membership,
+    Protections,
+)
 from raftkv.node.copies import Original, addresses_of
 from raftkv.node.peers.identity import generate_id, unfinished_claimant
 from raftkv.node.restore import (
@@ -257,8 +265,8 @@ class _Restore:
         new, started_at = self.new, time.monotonic()
         is_source_encrypted = bool(new.keys.keys) and snapshot_path(self.url) is None
         # An older backup doesn't record whether the disks were encrypted, so its own encryption decides.
-        is_recorded = recovered.source_level >= WITH_PROTECTIONS
-        was_encrypted = recovered.source_protections.encrypts_disks if is_recorded else is_source_encrypted
+        is_recorded = recovered.source.level >= WITH_PROTECTIONS
+        was_encrypted = recovered.source.protections.encrypts_disks if is_recorded else is_source_encrypted
         may_decrypt = new.may_decrypt or new.automatic is not None  # Those nodes have their own settings.
         restored = restore(
             recovered,
@@ -267,7 +275,7 @@ class _Restore:
             cluster=cluster,
             discarded=discarded,
             automatic=new.automatic and replace(new.automatic, restored=record),
-            copy_of=Original(recovered.cluster, recovered.source_members) if new.is_copy else None,
+            copy_of=Original(recovered.cluster, recovered.source.members) if new.is_copy else None,
             disk_keys=keys_for(new.keys, self.report, inherits=was_encrypted and not may_decrypt),
             protections=replace(_stores_to_keep(recovered, new), encrypts_backups=is_source_encrypted),
             claim=claim,
@@ -284,7 +292,7 @@ def _stores_to_keep(recovered: Recovered, new: NewCluster) -> Protections:
     """A cluster that replaces another needs a backup store and a mirror if that one had them. A copy and a
     drill replace nothing, and a local cluster that is restored from a download only shows its data."""
     is_trial = new.is_drill or (new.is_local and not recovered.is_from_own_store)
-    old = NO_PROTECTIONS if is_trial else recovered.source_protections
+    old = NO_MEMBERSHIP if is_trial else recovered.source
     if new.is_copy or not (old.has_backups if new.has_backups is None else new.has_backups):
         return NO_PROTECTIONS
     return Protections(has_backups=True, has_mirror=old.has_mirror)
@@ -303,7 +311,7 @@ def _check_ports_differ_from_original(recovered: Recovered, new: NewCluster) -> 
     """Rejects a local copy on the original cluster's ports, where it could never start."""
     if not (new.is_copy and new.is_local):
         return
-    original = Original(recovered.cluster, recovered.source_members)
+    original = Original(recovered.cluster, recovered.source.members)
     occupant = original.occupant(address for member in new.members for address in addresses_of(member))
     if occupant is not None:
         raise BadRequest(

@@ -360,7 +360,7 @@ def test_a_local_cluster_needs_a_store_unless_it_comes_from_a_download(site, sou
     restore = partial(raftkv, "backup", "restore", f"--from={source}", "--no-strict")
     advice = restore("--data-dir=local", "--nodes=1").splitlines()[-1]
     assert advice.endswith("--snapshots URL -- --mirror URL" if needs_store else "--data-dir local")
-    assert read_salvaged(site.root / "local/n1").recovered.source_protections.has_backups == needs_store
+    assert read_salvaged(site.root / "local/n1").recovered.source.has_backups == needs_store
     restore("--data-dir=production", "--only=n1", MEMBER)
     assert "set --snapshots none" in site.refusal("production")
 

@@ -309,7 +309,7 @@ def _restore_into(
     with ProgressBar(click.echo) as bar:
         recovered, restored = restore_from(options.url, options.target, new, bar.report, bar.show)
     if options.copy:
-        explain_copy(Original(recovered.cluster, recovered.source_members), members)
+        explain_copy(Original(recovered.cluster, recovered.source.members), members)
     return new.store.url if options.has_backups or has_values(recovered.machine) else "", restored
 
 

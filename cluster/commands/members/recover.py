@@ -297,7 +297,7 @@ def _own_member() -> tuple[Member, ...]:
 
 
 def _old_cluster(disk: Salvaged) -> Original:
-    return Original(disk.recovered.cluster, disk.recovered.source_members)
+    return Original(disk.recovered.cluster, disk.recovered.source.members)
 
 
 def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys, discarded: set[DiscardedBackup]) -> bool:
@@ -305,7 +305,7 @@ def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys, discarded: s
     the backups that it replaces to `discarded`."""
     stopped = {name_in(old_data_in(source)) for source in options.sources}
     answers = _wait_for_answers(_old_cluster(disk), stopped, options.wait_s)
-    state = _judge(answers, disk.voters, assume_lost=options.assume_lost)
+    state = _judge(answers, disk.recovered.source.voters, assume_lost=options.assume_lost)
     _announce(state, answers, in_place=options.in_place)
     if state is not _OldCluster.LOST:
         return False
@@ -364,12 +364,12 @@ def _create_cluster(
         _check_still_lost(_old_cluster(disk), assume_lost=options.assume_lost)
     if options.in_place:
         click.echo(f"kept: the old data, in {set_aside(data_dir)}")
-    old = disk.recovered.source_protections
+    old = disk.recovered.source
     # A copy must not use the stores of the original.
-    has_backups = bool(old.has_backups) and not is_copy and options.snapshots != NONE
+    has_backups = old.has_backups and not is_copy and options.snapshots != NONE
     has_mirror = has_backups and old.has_mirror
     # Older data doesn't record this, but a node with a key encrypts its backups.
-    encrypts_backups = old.encrypts_backups or bool(keys.keys and disk.stores)
+    encrypts_backups = old.protections.encrypts_backups or bool(keys.keys and disk.stores)
     return restore(
         disk.recovered,
         options.directories,
@@ -378,7 +378,7 @@ def _create_cluster(
         abandons=True,
         discarded=discarded,
         copy_of=_old_cluster(disk) if is_copy else None,
-        disk_keys=keys_for(keys, click.echo, inherits=old.encrypts_disks and not may_decrypt()),
+        disk_keys=keys_for(keys, click.echo, inherits=disk.is_encrypted and not may_decrypt()),
         protections=Protections(has_backups or None, encrypts_backups, has_mirror=has_mirror),
         owned_like=data_dir if data_dir.exists() and data_dir.stat().st_uid else disk.directory,
     )
@@ -490,8 +490,9 @@ def _check_still_lost(old: Original, *, assume_lost: bool) -> None:
 
 def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[str]) -> Iterator[str]:
     # Yields each reason why a recovery is unnecessary or harmful, with what to do instead.
-    voters = {*answers.leaderless, *stopped}.intersection(disk.voters)
-    if len(voters) > 1 and len(voters) >= majority(len(disk.voters)):
+    all_voters = disk.recovered.source.voters
+    voters = {*answers.leaderless, *stopped}.intersection(all_voters)
+    if len(voters) > 1 and len(voters) >= majority(len(all_voters)):
         yield (
             f"the majority is not lost: {', '.join(sorted(voters))} form a quorum, so start them instead, "
             "which loses nothing. If they can't elect a leader, add --assume-lost"
@@ -499,7 +500,7 @@ def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[st
     # `predecessors` lists the clusters that this one has replaced, newest first. A recovery marks the
     # replaced cluster as `abandoned`.
     was_recovered = bool(disk.predecessors) and disk.predecessors[0].abandoned
-    if was_recovered and len(disk.voters) == 1 and disk.voters[0] in stopped:
+    if was_recovered and len(all_voters) == 1 and all_voters[0] in stopped:
         yield (
             "this node is already recovered and is the only voter, so start it (with install.sh, omit "
             "--recover). Recovering it again would stop any cluster that was recovered from another member "

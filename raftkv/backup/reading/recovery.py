@@ -36,8 +36,7 @@ from raftkv.backup.reading.timeline import Timeline
 from raftkv.backup.reading.tokens import Download, staleness_of, tokens_at
 from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
-from raftkv.levels import FIRST_LEVEL
-from raftkv.model import NO_PROTECTIONS, Member, Membership, Protections
+from raftkv.model import NO_MEMBERSHIP, Membership
 from raftkv.storage.snapshot.codec import Manifest, time_of
 
 LATEST: Final = "latest"
@@ -82,12 +81,9 @@ class Recovered:
     ranges: int  # how many ranges they came from
     time_ms: int  # the Unix time by which the last of them was written, or 0 if there were none
     target: Target  # reproduces this state, even after the store has grown
-    # The protocol level and the revision that the old cluster is known to have reached, even after this
-    # state.
-    source_level: int = FIRST_LEVEL
+    # The membership and the revision that the old cluster is known to have reached, even after this state.
+    source: Membership = NO_MEMBERSHIP
     source_revision: int = 0
-    source_members: tuple[Member, ...] = ()  # its latest members, if they are known
-    source_protections: Protections = NO_PROTECTIONS  # its latest ones
     is_from_own_store: bool = False  # It comes from that cluster's store or mirror, and not from a download.
     damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was skipped
 
@@ -248,13 +244,11 @@ class BackupHistory(Timeline):
                 'tokens: the backup has no valid administrator token. See "Recover from a lost administrator '
                 'token" in docs/operate/credential-rotation.md'
             )
-        last = view.last_membership() or Membership(self.cluster, (), ())
+        last = view.last_membership() or NO_MEMBERSHIP
         return replace(
             recovered,
             target=replace(recovered.target, tokens_index=tokens_index),
-            source_level=last.level,
-            source_members=last.members,
-            source_protections=last.all_protections,
+            source=last,
             is_from_own_store=any(each.id == self.store.id() for each in (last.store, *last.copies) if each),
             source_revision=view.last_revision,
             damage=tuple(self.damage),

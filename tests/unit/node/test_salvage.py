@@ -86,9 +86,13 @@ def test_the_latest_membership_of_the_log_describes_the_salvaged_cluster(directo
     latest = replace(membership_of(("n1", "n2"), ("n3",), level=7), store=StoreIdentity("/store", "1"))
     append(directory, encode_membership(membership_of(("n1", "n4"))), encode_membership(latest))
     salvaged = read_salvaged(directory)
-    assert (salvaged.last, salvaged.voters, salvaged.stores) == ((5, 6), ("n1", "n2"), latest.stores)
+    assert (salvaged.last, salvaged.recovered.source.voters, salvaged.stores) == (
+        (5, 6),
+        ("n1", "n2"),
+        latest.stores,
+    )
     recovered = salvaged.recovered
-    assert (recovered.source_level, recovered.source_members, recovered.entries) == (7, latest.members, 5)
+    assert (recovered.source.level, recovered.source.members, recovered.entries) == (7, latest.members, 5)
 
 
 def test_an_unreadable_entry_is_not_skipped(directory: Path) -> None:
@@ -126,5 +130,5 @@ def test_a_long_log_is_not_held_in_memory(directory: Path, snapshot_index: int |
     finally:
         tracemalloc.stop()
     assert peak_bytes < last * len(value) / 2
-    assert (salvaged.last, salvaged.voters) == ((5, last), ("n1", "n2"))
+    assert (salvaged.last, salvaged.recovered.source.voters) == ((5, last), ("n1", "n2"))
     assert salvaged.recovered.machine.get(b"a").value == b"%d%b" % (last, value)

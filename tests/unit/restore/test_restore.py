@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from click.testing import CliRunner
+from msgspec import structs
 
 from cluster.commands.setup import up
 from raftkv.backup.buckets.directory import DirectoryBucket
@@ -18,7 +19,7 @@ from raftkv.kv.history.bounds import LONG_REVISION
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, Put
 from raftkv.levels import LEVEL_MIN
-from raftkv.model import Member
+from raftkv.model import Member, Membership
 from raftkv.node import copies
 from raftkv.node import restore as node_restore
 from raftkv.node.salvage import read_salvaged
@@ -179,7 +180,7 @@ def test_a_store_is_closed_after_an_error_too(backup: Backup, monkeypatch: pytes
 def test_up_makes_a_copy_only_beside_the_originals_ports(backup: Backup, monkeypatch) -> None:
     backup.publish()
     original = (Member("old", "127.0.0.1:2001", "http://127.0.0.1:2000"),)
-    recovered = replace(backup.source.recover(), source_members=original)
+    recovered = replace(backup.source.recover(), source=Membership(CLUSTER, original, ()))
     monkeypatch.setattr(restore, "recover", lambda *_, **__: recovered)
     monkeypatch.setattr(up, "check_ports_are_free", lambda *_: None)
     monkeypatch.setattr(up, "LocalCluster", lambda *_, **__: sys.exit(0))
@@ -196,7 +197,10 @@ def test_up_makes_a_copy_only_beside_the_originals_ports(backup: Backup, monkeyp
 
 def test_repeated_restores_remember_the_latest_predecessors(backup: Backup) -> None:
     backup.publish()
-    recovered, earlier = replace(backup.source.recover(), source_level=LEVEL_MIN), [CLUSTER]
+    recovered, earlier = (
+        replace(backup.source.recover(), source=Membership(CLUSTER, (), (), level=LEVEL_MIN)),
+        [CLUSTER],
+    )
     for number in range(node_restore.PREDECESSORS_MAX + 1):
         directory = backup.directory / str(number)
         membership = node_restore.restore(recovered, {"n1": directory}, MEMBERS).membership
@@ -206,7 +210,8 @@ def test_repeated_restores_remember_the_latest_predecessors(backup: Backup) -> N
 
 def test_a_copy_names_no_predecessor_and_is_declared_on_all_machines(backup: Backup, monkeypatch) -> None:
     backup.publish()
-    recovered = replace(backup.source.recover(), source_level=LEVEL_MIN)
+    recovered = backup.source.recover()
+    recovered = replace(recovered, source=structs.replace(recovered.source, level=LEVEL_MIN))
     monkeypatch.setattr(restore, "recover", lambda *_, **__: recovered)
     backup.restore("n1", shared_id=NEW, is_copy=True)
     with pytest.raises(BadRequest, match="pass --copy on every machine"):
@@ -215,4 +220,4 @@ def test_a_copy_names_no_predecessor_and_is_declared_on_all_machines(backup: Bac
 
     snapshots = (read_salvaged(backup.directory / name).recovered.snapshot for name in ("n1", "n2"))
     assert [len(each.membership.predecessors) for each in snapshots] == [0, 1]
-    assert recovered.source_members[0].peer in (backup.directory / "n1" / copies.FILE).read_text()
+    assert recovered.source.members[0].peer in (backup.directory / "n1" / copies.FILE).read_text()
