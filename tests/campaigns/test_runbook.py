@@ -69,6 +69,7 @@ def test_hosts(tmp_path, monkeypatch):
 
             mirror = f"file:///mnt/backup/{number}"
             for name in FOUNDERS:
+                operator.run(f"sed -i '/^mirror = /d' prod/{name}/raftkv.toml")  # A failover has ended it.
                 admin.append(f"prod/{name}/raftkv.toml", f'mirror = "{mirror}"')
             operator.run("raftkv init --dir prod --add --learner kv4.example.com")
             admin.install(everyone)

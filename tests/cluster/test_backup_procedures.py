@@ -213,8 +213,8 @@ def test_several_machines_are_restored_at_once_or_one_by_one(
     site.manual("raftkv backup remove-cluster ID --delete-values", *store, "--yes", names={"ID": old})
     with site.bucket("store") as bucket:
         assert [name for name in bucket.names("") if old in name] == []
-    at_once.starts_well("--snapshots", site.url("second"))
-    one_by_one.starts_well("--snapshots", site.url("store"))
+    at_once.starts_well(*site.flags_for(site.url("second"), "none"))
+    one_by_one.starts_well(*site.flags_for(site.url("store"), "none"))
 
 
 @soak

@@ -94,7 +94,7 @@ def test_a_backup_restores_every_key_after_all_disks_are_lost(tmp_path):
         operator.run("backup", "restore", "--from", store, "--data-dir", tmp_path / "restored", *members)
         for name in cluster.names:
             (tmp_path / "restored" / name).rename(cluster.node_dir(name))
-        cluster.flags = {}
+        cluster.flags = dict.fromkeys(cluster.names, ("--snapshots", (tmp_path / "new-store").as_uri()))
         cluster.start_all()
 
         operator.finds_all_well()

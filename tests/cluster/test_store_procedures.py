@@ -162,7 +162,7 @@ def test_a_cluster_is_restored_from_its_mirror_and_recovered_from_a_disk(tmp_pat
         names={"raftkv-data": restored.data_dir},
     )
     with recover("from-mirror", "mirror", "--lost-store", site.url("store")) as new:
-        new.flags["n1"] = ("--snapshots", site.url("mirror"))
+        new.flags["n1"] = site.flags_for(site.url("mirror"), "none")
         new.start_all()
         new.is_well()
         new.raftkv("backup", "create")
@@ -170,8 +170,8 @@ def test_a_cluster_is_restored_from_its_mirror_and_recovered_from_a_disk(tmp_pat
         assert f"while you need cluster {old}" in new.raftkv("backup", "status", "--from", site.url("fourth"))
         new.is_well()
     site.lose("mirror")
-    recovered.starts_well("--snapshots", site.url("third"))
-    restored.starts_well("--snapshots", site.url("second"))
+    recovered.starts_well(*site.flags_for(site.url("third"), "none"))
+    restored.starts_well(*site.flags_for(site.url("second"), "none"))
 
 
 @soak
