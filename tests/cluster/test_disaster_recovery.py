@@ -248,7 +248,7 @@ def test_a_rehearsal_names_what_a_recovery_in_place_must_do_without(tmp_path):
         kept = set_aside(disk)  # as by an attempt that was killed
         stores = ("--snapshots", site.url("mirror"), "--lost-store", site.url("store"))
         site.raftkv(*recover, "--unsafe", "--in-place", "--data-dir", disk, *stores)
-        site.restart(("--snapshots", site.url("mirror")))
+        site.restart(site.flags_for(site.url("mirror"), "none"))
         site.check("first")
         site.raftkv("backup", "create")
         assert read_salvaged(kept).recovered.cluster == lost
