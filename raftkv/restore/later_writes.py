@@ -86,10 +86,11 @@ def in_backups(
     def compare(store: BackupStore, url: str) -> None:
         found.extend(_in_store(disk, store, url, warn, partial(on_unchecked, location_of(url)), on_replaced))
 
-    for location, reason in search_stores(
-        disk.recovered.cluster, disk.stores, urls, open_store, compare
-    ).items():
-        on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
+    missed = search_stores(disk.recovered.cluster, disk.stores, urls, open_store, compare)
+    # Once backups have ended, their store may have been deleted.
+    if disk.recovered.source.protections.has_backups is not False:
+        for location, reason in missed.items():
+            on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
     return found
 
 

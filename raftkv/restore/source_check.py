@@ -16,6 +16,7 @@ from raftkv.backup.reading.recovery import Target, choose_cluster
 from raftkv.backup.reading.survey import read_survey
 from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import BadRequest, MissingDriver, RaftkvError, StoreUnavailable
+from raftkv.model import NO_MEMBERSHIP
 from raftkv.restore.branches import advice
 from raftkv.restore.later_writes import (
     OpenStore,
@@ -73,14 +74,14 @@ class SourceCheck:
             self._add_unchecked(f"{location_of(new_url)} may have later writes, but can't be read: {error}")
         if moved_to := successor_of(own.store, own.cluster):
             self._add_unchecked(f"the cluster has moved to {moved_to}: restore from that backup store")
-        membership = own.last_membership()
-        stores = None if membership is None else membership.stores
+        membership = own.last_membership() or NO_MEMBERSHIP
+        stores = membership.stores
         urls = [url for url in (self._url, new_url, *policy.other_stores) if url]
         primary = "" if stores is None else stores.primary.url
         if _can_locate(primary) and primary not in map(location_of, urls):
             urls.append(primary)
         missed = search_stores(own.cluster, stores, urls, open_store, compare)
-        if stores is None or not self._wants_newest:
+        if stores is None or not (membership.has_backups and self._wants_newest):
             return
         # A mirror has only what the primary had. The two may have the same location, in two Ceph clusters.
         optional = {location_of(mirror.url) for mirror in stores.copies}
