@@ -71,14 +71,10 @@ A limit of 0 blocks all new usage. Existing data that exceeds the quota is not d
     metavar="SIZE",
     help="Maximum total size of keys and values.",
 )
-@click.option("--keys", "keys_max", type=Number(0), metavar="N", help="Maximum number of keys.")
+@click.option("--keys", "keys_max", type=Number(0), help="Maximum number of keys.")
 @_TOKEN
-@click.option(
-    "--leases", "leases_max", type=Number(0), metavar="N", help="Maximum number of leases, cluster-wide."
-)
-@click.option(
-    "--watches", "watches_max", type=Number(0), metavar="N", help="Maximum number of watches per node."
-)
+@click.option("--leases", "leases_max", type=Number(0), help="Maximum number of leases, cluster-wide.")
+@click.option("--watches", "watches_max", type=Number(0), help="Maximum number of watches per node.")
 @click.option(
     "--keep-others/--replace",
     default=True,

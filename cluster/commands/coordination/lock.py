@@ -37,11 +37,7 @@ from raftkv.client.responses import transient
 from raftkv.client.wrappers import SyncBlock, asynchronous_of, thread_of
 
 _wait_option = click.option(
-    "--wait",
-    "wait_s",
-    type=Duration(0),
-    metavar="DURATION",
-    help="Stop waiting after this duration. [default: never]",
+    "--wait", "wait_s", type=Duration(0), help="Stop waiting after this duration. [default: never]"
 )
 
 

@@ -22,7 +22,6 @@ ttl_option = click.option(
     type=Duration(0.5, 86_400),
     default="10s",
     show_default=True,
-    metavar="DURATION",
     help="How long the lock is held without a renewal. If this process crashes, other clients wait this "
     "long, plus the 6 seconds that are reserved for stopping a COMMAND.",
 )

@@ -53,7 +53,6 @@ you share it. If no node responds, the command still creates the bundle, but exi
     "logs",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="FILE",
     help="Include the last part of this log file. Can be repeated.",
 )
 @click.option(
@@ -61,7 +60,6 @@ you share it. If no node responds, the command still creates the bundle, but exi
     "configs",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="FILE",
     help="Include this TOML configuration. Can be repeated.",
 )
 @connection_options

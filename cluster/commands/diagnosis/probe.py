@@ -41,7 +41,6 @@ Exits with code 0 if the HTTP status is 200, and with code 1 otherwise."""
     type=Duration(0, 60, min_open=True),
     default="2s",
     show_default=True,
-    metavar="DURATION",
     help="Maximum time to wait for a response.",
 )
 def probe(check: str, address: str | None, timeout_s: float) -> None:

@@ -57,7 +57,6 @@ bucket size."""
     type=Duration(0.2, 60),
     default="1s",
     show_default=True,
-    metavar="DURATION",
     help="Time between samples.",
 )
 @output_option

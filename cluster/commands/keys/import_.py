@@ -100,10 +100,7 @@ Examples:
     help="Make --prefix match FILE: write only the differences, and delete the keys that FILE does not have.",
 )
 @click.option(
-    "--max-deletes",
-    type=Number(0),
-    metavar="N",
-    help="With --prune, change nothing if more than N keys would be deleted.",
+    "--max-deletes", type=Number(0), help="With --prune, change nothing if more than N keys would be deleted."
 )
 @click.option("--dry-run", is_flag=True, help="Preview the changes without applying them.")
 @click.option("--exit-code", is_flag=True, help="With --dry-run, exit with code 4 if there are changes.")

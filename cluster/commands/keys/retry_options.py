@@ -30,7 +30,6 @@ def retry_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--idempotency-ttl",
         type=Duration(0.1),
-        metavar="DURATION",
         help="Retention period for the idempotency key, up to 7d. [default: 2m]",
     )
     @wraps(command)
