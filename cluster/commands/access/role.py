@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 import click
@@ -15,6 +15,12 @@ from cluster.commands.output import output_option, print_json, print_table
 from raftkv.client import SyncClient
 
 EVERY_KEY = "(every key)"
+_HELP_BY_ACCESS = {
+    "read": "Allow reading keys with this prefix.",
+    "write": "Allow writing and deleting keys with this prefix.",
+    "admin": "Allow reading, writing and token management for this prefix. The empty prefix ('') also allows "
+    "managing members, leadership and snapshots.",
+}
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
@@ -35,26 +41,15 @@ def role() -> None:
 
 
 def grant_options(command: _Command) -> _Command:
-    """Adds `--read`, `--write` and `--admin`, passed to the command as `reads`, `writes` and `admins`."""
-    options = (
-        ("--read", "reads", "Allow reading keys with this prefix."),
-        ("--write", "writes", "Allow writing and deleting keys with this prefix."),
-        (
-            "--admin",
-            "admins",
-            "Allow reading, writing and token management for this prefix. The empty prefix ('') also allows "
-            "managing members, leadership and snapshots.",
-        ),
-    )
-    for flag, name, help in reversed(options):  # The option that is added last is listed first.
-        command = click.option(flag, name, multiple=True, metavar="PREFIX", help=help)(command)
+    """Adds `--read`, `--write` and `--admin`. The command passes their values to `grants_of`."""
+    for access, help in reversed(_HELP_BY_ACCESS.items()):  # The option that is added last is listed first.
+        command = click.option(f"--{access}", multiple=True, metavar="PREFIX", help=help)(command)
     return command
 
 
-def grants_of(reads: tuple[str, ...], writes: tuple[str, ...], admins: tuple[str, ...]) -> list[Any]:
+def grants_of(prefixes: Mapping[str, tuple[str, ...]]) -> list[Any]:
     """Returns the grants in the form that `SyncClient.create_token` takes."""
-    pairs = (("read", reads), ("write", writes), ("admin", admins))
-    return [(access, prefix) for access, prefixes in pairs for prefix in prefixes]
+    return [(access, prefix) for access in _HELP_BY_ACCESS for prefix in prefixes[access]]
 
 
 def format_grants(grants: list[dict[str, str]]) -> str:
@@ -86,17 +81,9 @@ If the role already exists, its permissions are replaced.""",
 )
 @output_option
 @with_client
-def set_(
-    name: str,
-    reads: tuple[str, ...],
-    writes: tuple[str, ...],
-    admins: tuple[str, ...],
-    operator: bool,
-    output: str,
-    client: SyncClient,
-) -> None:
+def set_(name: str, operator: bool, output: str, client: SyncClient, **prefixes: tuple[str, ...]) -> None:
     """Create or update the role NAME. The empty prefix ('') matches all keys."""
-    grants = [*(["operator"] if operator else []), *grants_of(reads, writes, admins)]
+    grants = [*(["operator"] if operator else []), *grants_of(prefixes)]
     if not grants:
         raise click.UsageError(
             "the role has no permissions: specify --read, --write or --admin with a PREFIX, or --operator"
