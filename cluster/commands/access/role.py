@@ -11,7 +11,7 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
-from cluster.commands.output import output_option, print_json, print_table
+from cluster.commands.output import output_option, print_json_lines, print_result, print_table
 from raftkv.client import SyncClient
 
 EVERY_KEY = "(every key)"
@@ -89,10 +89,7 @@ def set_(name: str, operator: bool, output: str, client: SyncClient, **prefixes:
             "the role has no permissions: specify --read, --write or --admin with a PREFIX, or --operator"
         )
     revision = client.set_role(name, grants)
-    if output == "json":
-        print_json({"name": name, "revision": revision})
-    else:
-        click.echo(f"set {name}  revision {revision}")
+    print_result(output, f"set {name}  revision {revision}", name=name, revision=revision)
 
 
 @role.command(name="list", epilog="Example: raftkv role list -o json")
@@ -102,8 +99,7 @@ def list_(output: str, client: SyncClient) -> None:
     """List user-defined roles. The operator role is built in. With -o json, prints one role per line."""
     roles = client.roles()
     if output == "json":
-        for entry in roles:
-            print_json(entry)
+        print_json_lines(roles)
         return
     print_table(("name", "grants"), ((role["name"], format_grants(role["grants"])) for role in roles))
 
@@ -119,7 +115,4 @@ def delete(name: str, yes: bool, output: str, client: SyncClient) -> None:
     """
     confirm(f"Delete role {name}? Tokens with this role will lose its permissions.", yes=yes)
     revision = client.delete_role(name)
-    if output == "json":
-        print_json({"deleted": name, "revision": revision})
-    else:
-        click.echo(f"deleted {name}  revision {revision}")
+    print_result(output, f"deleted {name}  revision {revision}", deleted=name, revision=revision)

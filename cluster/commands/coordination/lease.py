@@ -11,7 +11,14 @@ from cluster.commands.arguments import Duration
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.group import Group
-from cluster.commands.output import output_option, print_json, print_json_lines, print_table
+from cluster.commands.output import (
+    output_option,
+    print_done,
+    print_json,
+    print_json_lines,
+    print_result,
+    print_table,
+)
 from raftkv.client import SyncClient
 
 
@@ -35,10 +42,7 @@ def lease() -> None:
 def grant(ttl_s: float, output: str, client: SyncClient) -> None:
     """Grant a lease and print its ID. The lease expires after DURATION unless it is renewed."""
     id = client.grant_lease(ttl_s)
-    if output == "json":
-        print_json({"id": id, "ttl_ms": round(ttl_s * 1000)})
-    else:
-        click.echo(id)
+    print_result(output, id, id=id, ttl_ms=round(ttl_s * 1000))
 
 
 @lease.command(epilog="Example: raftkv lease keep 6d2f10000")
@@ -60,11 +64,7 @@ def keep(id: str, output: str, client: SyncClient) -> None:
 def end(id: str, yes: bool, output: str, client: SyncClient) -> None:
     """Revoke a lease and delete the keys attached to it. Prompts for confirmation."""
     confirm(f"Revoke lease {id} and delete its keys?", yes=yes)
-    deleted = client.end_lease(id)
-    if output == "json":
-        print_json({"deleted": deleted})
-    else:
-        click.echo(f"deleted {deleted}")
+    print_done(output, deleted=client.end_lease(id))
 
 
 @lease.command(name="list", epilog="Example: raftkv lease list 6d2f10000")

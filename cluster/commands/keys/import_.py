@@ -173,9 +173,9 @@ def _import_etcd(urls: str, args: _Arguments) -> None:
         )
     from cluster.commands.keys import import_etcd  # The import of a file doesn't need to load this.
 
-    prefix, as_json = args.prefix or "", args.output == "json"
+    prefix, output = args.prefix or "", args.output
     import_etcd.copy(
-        urls, prefix, args.endpoints, timeout_s=args.timeout_s, once=args.once, yes=args.yes, as_json=as_json
+        urls, prefix, args.endpoints, timeout_s=args.timeout_s, once=args.once, yes=args.yes, output=output
     )
 
 
@@ -187,7 +187,7 @@ def _import_file(file: str, args: _Arguments) -> None:
         partial=args.partial,
         force=args.force,
         no_ttl=args.no_ttl,
-        as_json=args.output == "json",
+        output=args.output,
         reports_drift=args.exit_code,
         deletes_max=args.max_deletes,
     )

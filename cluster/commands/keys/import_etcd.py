@@ -19,7 +19,7 @@ from cluster.commands.failures import exit_on_error
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
-from cluster.commands.output import print_json
+from cluster.commands.output import print_result
 from cluster.migration.copy import Copy, SyncResult
 from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, parse_endpoints, tls_context
@@ -35,7 +35,7 @@ def copy(
     timeout_s: float,
     once: bool,
     yes: bool,
-    as_json: bool,
+    output: str,
 ) -> None:
     """Copies the keys with `prefix` from the etcd at `source` to the raftkv at `endpoints`."""
     tls = _tls()
@@ -58,10 +58,8 @@ def copy(
         except EtcdFailed as error:
             click.echo(f"raftkv: {error}. Copied keys are kept; you can run this again", err=True)
             sys.exit(EXIT_UNAVAILABLE)
-    if as_json:
-        print_json({"keys": synced.keys, "etcd_revision": synced.revision, **undo.fields("json")})
-    else:
-        click.echo(f"raftkv has the same keys as etcd had at its revision {synced.revision}: {synced.keys}")
+    text = f"raftkv has the same keys as etcd had at its revision {synced.revision}: {synced.keys}"
+    print_result(output, text, keys=synced.keys, etcd_revision=synced.revision, **undo.fields(output))
 
 
 async def _copy(

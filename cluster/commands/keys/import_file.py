@@ -33,7 +33,7 @@ from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import put_file, read_limits, upload_rejection
-from cluster.commands.output import escaped, print_json
+from cluster.commands.output import escaped, print_result
 from cluster.commands.progress import ProgressCounter
 from cluster.formats.records import Damaged, FormatError, Record, Report
 from raftkv.client import (
@@ -108,9 +108,7 @@ class FileImport:
             exit_code = failure.exit_code
         else:
             exit_code = EXIT_USAGE if self._counts.rejected else 0
-        print_totals(
-            self._counts, time.monotonic() - started_at, self._undo_report, as_json=self._options.as_json
-        )
+        print_totals(self._counts, time.monotonic() - started_at, self._undo_report, self._options.output)
         print_expiries(self._counts)
         return exit_code
 
@@ -125,7 +123,7 @@ class FileImport:
             click.echo(escaped(f"raftkv: the dry run failed: {failure}"), err=True)
             exit_code = failure.exit_code
         else:
-            plan.show(as_json=self._options.as_json)
+            plan.show(as_json=self._options.output == "json")
             has_drift = self._options.reports_drift and plan.changes
             exit_code = EXIT_USAGE if self._counts.rejected else EXIT_PRECONDITION if has_drift else 0
         print_expiries(self._counts)
@@ -521,19 +519,11 @@ class Counts:
     claims: int = 0  # They were skipped, because a lock without a lease would never be released.
 
 
-def print_totals(counts: Counts, seconds: float, undo: UndoReport, *, as_json: bool) -> None:
-    if as_json:
-        print_json(
-            {
-                "written": counts.written,
-                "refused": counts.rejected,
-                "seconds": round(seconds, 3),
-                **undo.fields("json"),
-            }
-        )
-    else:
-        suffix = f", {counts.rejected} refused" if counts.rejected else ""
-        click.echo(f"{counts.written} written{suffix} in {seconds:.1f} s ({counts.written / seconds:.0f}/s)")
+def print_totals(counts: Counts, seconds: float, undo: UndoReport, output: str) -> None:
+    suffix = f", {counts.rejected} refused" if counts.rejected else ""
+    text = f"{counts.written} written{suffix} in {seconds:.1f} s ({counts.written / seconds:.0f}/s)"
+    totals = {"written": counts.written, "refused": counts.rejected, "seconds": round(seconds, 3)}
+    print_result(output, text, **totals, **undo.fields(output))
 
 
 def print_expiries(counts: Counts) -> None:
