@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import click
 
 from cluster.certificate_authority import DAYS, LOCAL_HOSTS, make_all
 from cluster.commands.arguments import Duration
-from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE, exit_with
 from cluster.commands.group import Group
 from raftkv.net.addresses import parse_name
 
@@ -85,13 +84,10 @@ def dev(directory: Path, members: dict[str, list[str]], days: float) -> None:
     except FileExistsError as error:
         # `make_all` raises it with only the path, and the system with an errno and a file name.
         path = error.args[0] if len(error.args) == 1 else error.filename
-        click.echo(
-            f"raftkv: {path} already exists: move it away, or choose another --out. Nothing was written",
-            err=True,
+        exit_with(
+            EXIT_USAGE, f"{path} already exists: move it away, or choose another --out. Nothing was written"
         )
-        sys.exit(EXIT_USAGE)
     except (OSError, ValueError) as error:
-        click.echo(f"raftkv: {directory}: {error}", err=True)
-        sys.exit(EXIT_OTHER)
+        exit_with(EXIT_OTHER, f"{directory}: {error}")
     for path in written:
         click.echo(str(path))

@@ -28,7 +28,7 @@ from cluster.commands.coordination.user_command import (
     stop_children_option,
     ttl_option,
 )
-from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND, EXIT_UNKNOWN
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND, EXIT_UNKNOWN, exit_with
 from cluster.commands.output import escaped, print_text
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import BadRequest, Lock, LockLost, NotFound, SyncClient
@@ -122,8 +122,7 @@ def elect(
     if show:
         leader = client.leader_of(name)
         if leader is None:
-            click.echo(f"raftkv: {name} has no leader", err=True)
-            sys.exit(EXIT_NOT_FOUND)
+            exit_with(EXIT_NOT_FOUND, f"{name} has no leader")
         print_text(leader)
         return
     claim = asynchronous_of(client).election(name, value, ttl_s=ttl_s, wait_s=wait_s)

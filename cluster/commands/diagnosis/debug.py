@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from cluster.commands.connection import client_settings, connection_options
-from cluster.commands.exit_codes import EXIT_UNAVAILABLE
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE, exit_with
 from cluster.commands.group import Group
 from cluster.diagnosis import bundle as contents
 from cluster.private_files import write_private
@@ -90,8 +90,7 @@ def bundle(
             raise click.ClickException(f"{path}: {error.strerror}") from None
         click.echo(f"{path}: {counted(len(files), 'file')}, {readable_size(len(data))}")
     if not any(name.endswith("/status.json") for name in files):
-        click.echo("raftkv: no node responded; see the bundle for the errors", err=True)
-        sys.exit(EXIT_UNAVAILABLE)
+        exit_with(EXIT_UNAVAILABLE, "no node responded; see the bundle for the errors")
 
 
 async def _gather(

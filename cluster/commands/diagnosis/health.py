@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 
 from cluster.commands.connection import client_settings, connection_options, timeout_was_given
-from cluster.commands.exit_codes import EXIT_UNAVAILABLE
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE, exit_with
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json, print_table
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document, problems_of, records_of
@@ -49,11 +49,9 @@ def exit_if_denied(nodes: Sequence[Node], exit_code: int = EXIT_UNAVAILABLE) -> 
     if denied is None or any(node.responded for node in nodes):
         return
     click.echo(escaped(f"raftkv: {denied.url} is running, but refused the request: {denied.error}"), err=True)
-    click.echo(
-        "raftkv: to view the cluster status, specify a token file with --token-file or RAFTKV_TOKEN_FILE",
-        err=True,
+    exit_with(
+        exit_code, "to view the cluster status, specify a token file with --token-file or RAFTKV_TOKEN_FILE"
     )
-    sys.exit(exit_code)
 
 
 def report_health(health: ClusterHealth, nodes: Sequence[Node]) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from cluster.commands.arguments import Duration
+from cluster.commands.exit_codes import EXIT_OTHER, exit_with
 from raftkv.errors import ConfigError
 from raftkv.net.addresses import Address, parse_address
 from raftkv.net.tls.contexts import load_pair
@@ -54,8 +55,7 @@ def probe(check: str, address: str | None, timeout_s: float) -> None:
     try:
         tls = local_tls_context(os.environ) if address is None else None
     except ConfigError as error:
-        click.echo(f"raftkv: the node was not probed: {error}", err=True)
-        sys.exit(1)
+        exit_with(EXIT_OTHER, f"the node was not probed: {error}")
     if tls is None:
         connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
     else:
@@ -65,15 +65,11 @@ def probe(check: str, address: str | None, timeout_s: float) -> None:
         response = connection.getresponse()
         text = response.read(BODY_BYTES_MAX).decode(errors="replace").strip()
     except (OSError, http.client.HTTPException) as error:
-        click.echo(f"raftkv: no response from {host}:{port}: {error}", err=True)
-        sys.exit(1)
+        exit_with(EXIT_OTHER, f"no response from {host}:{port}: {error}")
     finally:
         connection.close()
     if "Raftkv-Served-By" not in response.headers:
-        click.echo(
-            f"raftkv: status {response.status} from {host}:{port}, which is not a raftkv node", err=True
-        )
-        sys.exit(1)
+        exit_with(EXIT_OTHER, f"status {response.status} from {host}:{port}, which is not a raftkv node")
     click.echo(text)
     sys.exit(0 if response.status == 200 else 1)
 

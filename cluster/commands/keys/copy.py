@@ -12,7 +12,7 @@ import click
 
 from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import with_client
-from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_PRECONDITION
+from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_PRECONDITION, exit_with
 from cluster.commands.failures import describe
 from cluster.commands.keys.copy_names import confirmed_destination, into_folder
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
@@ -181,12 +181,10 @@ def _explaining_errors(verb: str, existing: Existing, *, prefix: bool) -> Iterat
         yield
     except PreconditionFailed as error:
         advice = ". Pass --overwrite or --skip-existing" if error.current and existing == "fail" else ""
-        click.echo(f"raftkv: {describe(error)}{advice}", err=True)
-        sys.exit(EXIT_PRECONDITION)
+        exit_with(EXIT_PRECONDITION, f"{describe(error)}{advice}")
     except NotFound as error:
         advice = "" if prefix else f". To {verb} every key that begins with it, pass --prefix"
-        click.echo(f"raftkv: {describe(error)}{advice}", err=True)
-        sys.exit(EXIT_NOT_FOUND)
+        exit_with(EXIT_NOT_FOUND, f"{describe(error)}{advice}")
     except OSError as error:
         raise click.ClickException(f"the temporary file for a large value: {error}. Set TMPDIR") from None
 

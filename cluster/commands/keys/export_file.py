@@ -7,7 +7,6 @@ first collected in memory. A key that the format can't hold is therefore found b
 from __future__ import annotations
 
 import re
-import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -19,7 +18,7 @@ from typing import Any, BinaryIO
 import click
 import msgspec
 
-from cluster.commands.exit_codes import EXIT_USAGE
+from cluster.commands.exit_codes import EXIT_USAGE, exit_with
 from cluster.commands.output import STDOUT, escaped, writing_to
 from cluster.commands.progress import ProgressCounter
 from cluster.formats import format_of_name, ndjson
@@ -131,8 +130,7 @@ class ExportFile:
                 count = len(entries)
         except FormatError as error:
             result = "the export is incomplete" if self.format == "ndjson" else "nothing was exported"
-            click.echo(escaped(f"raftkv: {result}: {error}"), err=True)
-            sys.exit(EXIT_USAGE)
+            exit_with(EXIT_USAGE, escaped(f"{result}: {error}"))
         click.echo(f"{count} exported", err=True)
 
     def _stream(self, lines: Iterable[bytes]) -> int:

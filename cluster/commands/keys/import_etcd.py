@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import ssl
-import sys
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -14,7 +13,7 @@ import click
 
 from cluster.commands.confirmation import confirm
 from cluster.commands.connection import client_settings
-from cluster.commands.exit_codes import EXIT_UNAVAILABLE
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE, exit_with
 from cluster.commands.failures import exit_on_error
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.selection import Keys
@@ -56,8 +55,7 @@ def copy(
         try:
             synced = asyncio.run(connect_and_copy(undo))
         except EtcdFailed as error:
-            click.echo(f"raftkv: {error}. Copied keys are kept; you can run this again", err=True)
-            sys.exit(EXIT_UNAVAILABLE)
+            exit_with(EXIT_UNAVAILABLE, f"{error}. Copied keys are kept; you can run this again")
     text = f"raftkv has the same keys as etcd had at its revision {synced.revision}: {synced.keys}"
     print_result(output, text, keys=synced.keys, etcd_revision=synced.revision, **undo.fields(output))
 

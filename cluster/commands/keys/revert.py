@@ -23,7 +23,7 @@ from cluster.backups.comparison import RevertPlan, from_client_item, with_digest
 from cluster.commands.arguments import Number, bytes_of
 from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
-from cluster.commands.exit_codes import EXIT_NOT_FOUND
+from cluster.commands.exit_codes import EXIT_NOT_FOUND, exit_with
 from cluster.commands.failures import exit_on_error
 from cluster.commands.keys.revert_advice import advice, rest_of_revision
 from cluster.commands.keys.reverting import BulkChange, revert_options
@@ -166,8 +166,7 @@ def _revert_to(request: BulkChange, revision: int, history: _History) -> None:
 
 def _exit_compacted(revision: int, alternative: str) -> None:
     problem = f"revision {revision} is no longer in the nodes' history, so nothing was changed"
-    click.echo(f"raftkv: {problem}. {alternative}", err=True)
-    sys.exit(EXIT_NOT_FOUND)
+    exit_with(EXIT_NOT_FOUND, f"{problem}. {alternative}")
 
 
 def _flags(request: BulkChange) -> list[str]:
