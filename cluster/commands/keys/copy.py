@@ -18,7 +18,7 @@ from cluster.commands.keys.copy_names import confirmed_destination, into_folder
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.keys.selection import Keys
-from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
+from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.progress import ProgressCounter
 from raftkv.client import ClientError, Copied, NotFound, PreconditionFailed, SyncClient
@@ -141,7 +141,7 @@ def _run(
     report, results = _Report(verb, lists_keys=dry_run), list[Copied]()
     moves = pairs if verb == "move" else []
     with (
-        suggesting_undo(client.endpoints, selections, moves=moves, quiet=not prefix) as undo,
+        UndoReport(client.endpoints, selections, moves=moves, quiet=not prefix).shown_at_end() as undo,
         deferring_interrupt(),
     ):
         with _explaining_errors(verb, existing, prefix=prefix), report:

@@ -20,7 +20,7 @@ from cluster.commands.keys.import_file import FileImport
 from cluster.commands.keys.import_prune import import_and_prune
 from cluster.commands.keys.reverting import BulkChange
 from cluster.commands.keys.selection import Keys
-from cluster.commands.keys.undo_command import suggesting_undo
+from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.output import no_trunc_option, output_option
 from cluster.formats import CSV_DIALECTS, ENV_DIALECTS, IMPORT_FORMATS
 
@@ -201,7 +201,7 @@ def _import_file(file: str, args: _Arguments) -> None:
         timeout_s=args.timeout_s,
     )
     name = "stdin" if file == "-" else file
-    with _opened(file) as source, suggesting_undo(args.endpoints, request.selections) as undo:
+    with _opened(file) as source, UndoReport(args.endpoints, request.selections).shown_at_end() as undo:
         reader = partial(
             read, source, file, args.format, dialect=args.dialect, document=args.document, once=args.prune
         )

@@ -17,7 +17,7 @@ from cluster.commands.exit_codes import EXIT_UNAVAILABLE, exit_with
 from cluster.commands.failures import exit_on_error
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.selection import Keys
-from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
+from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.output import print_result
 from cluster.migration.copy import Copy, SyncResult
 from cluster.migration.etcd import Etcd, EtcdFailed
@@ -51,7 +51,7 @@ def copy(
         finally:
             await etcd.close()
 
-    with suggesting_undo(endpoints, [Keys(prefix=prefix)]) as undo, exit_on_error():
+    with UndoReport(endpoints, [Keys(prefix=prefix)]).shown_at_end() as undo, exit_on_error():
         try:
             synced = asyncio.run(connect_and_copy(undo))
         except EtcdFailed as error:

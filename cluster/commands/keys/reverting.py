@@ -19,7 +19,7 @@ from cluster.backups.comparison import PAGE_ITEMS, RevertPlan, from_client_item
 from cluster.commands.confirmation import confirm
 from cluster.commands.connection import client_settings
 from cluster.commands.keys.selection import Keys
-from cluster.commands.keys.undo_command import Moves, suggesting_undo
+from cluster.commands.keys.undo_command import Moves, UndoReport
 from cluster.commands.keys.writing import Outcome, Values, check_capacity, write_plan
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import ProgressCounter
@@ -74,7 +74,7 @@ class BulkChange:
 
     def run_plan(self, plan: RevertPlan, values: Values, moves: Moves = ()) -> None:
         """`moves` are those that the plan itself makes."""
-        with suggesting_undo(self.endpoints, self.selections, moves=moves) as undo:
+        with UndoReport(self.endpoints, self.selections, moves=moves).shown_at_end() as undo:
             outcome = Outcome(undo)
             self.preview(plan, values)
             if self.confirm(plan, values):

@@ -12,7 +12,7 @@ import tempfile
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, Self
 
 import click
 
@@ -60,43 +60,18 @@ class Revisions:
         return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in self._ranges)
 
 
-@contextmanager
-def suggesting_undo(
-    endpoints: Sequence[str],
-    selections: Sequence[Keys],
-    *,
-    only_deletes: bool = False,
-    moves: Moves = (),
-    quiet: bool = False,
-) -> Iterator[UndoReport]:
-    """Prints the undo command when the block ends, even if it fails halfway or the process is terminated.
-    With `quiet`, a script gets no message about a single write."""
-    undo = UndoReport(endpoints, selections, only_deletes=only_deletes, moves=moves, quiet=quiet)
-    subject = "the writes that were acknowledged"
-    with before_termination(lambda: undo.show(subject)):
-        try:
-            yield undo
-            subject = "this"
-        except BaseException as error:
-            if isinstance(error, OSError) or isinstance(error.__context__, OSError):
-                undo.is_in_result = False  # The result could not be written.
-            raise
-        finally:
-            undo.look_up()
-            undo.show(subject)
-
-
 class UndoReport:
-    """Call it with the revision of each write to the selected keys."""
+    """Call it with the revision of each write to the selected keys. With `quiet`, a script gets no message
+    about a single write."""
 
     def __init__(
         self,
         endpoints: Sequence[str],
         selections: Sequence[Keys],
         *,
-        only_deletes: bool,
-        moves: Moves,
-        quiet: bool,
+        only_deletes: bool = False,
+        moves: Moves = (),
+        quiet: bool = False,
     ) -> None:
         self._endpoints = endpoints
         self._selections = selections
@@ -104,7 +79,23 @@ class UndoReport:
         self._moves = moves
         self._quiet = quiet and not sys.stderr.isatty()
         self._ranges: list[tuple[int, int]] = []
-        self._is_looked_up = self._is_compacted = self.is_in_result = False
+        self._is_looked_up = self._is_compacted = self._is_in_result = False
+
+    @contextmanager
+    def shown_at_end(self) -> Iterator[Self]:
+        """Prints the undo command when the block ends, even if it fails or the process is terminated."""
+        subject = "the writes that were acknowledged"
+        with before_termination(lambda: self._show(subject)):
+            try:
+                yield self
+                subject = "this"
+            except BaseException as error:
+                if isinstance(error, OSError) or isinstance(error.__context__, OSError):
+                    self._is_in_result = False  # The result could not be written.
+                raise
+            finally:
+                self._look_up()
+                self._show(subject)
 
     def __call__(self, revision: int) -> None:
         if self._ranges and revision - self._ranges[-1][1] in (0, 1):
@@ -116,11 +107,11 @@ class UndoReport:
         """Returns what to add to the command's result, after its last write."""
         if output != "json" or not self._ranges:
             return {}
-        self.look_up()
-        self.is_in_result = not self._is_compacted
-        return {"undo": self._command(may_save=False)} if self.is_in_result else {}
+        self._look_up()
+        self._is_in_result = not self._is_compacted
+        return {"undo": self._command(may_save=False)} if self._is_in_result else {}
 
-    def look_up(self) -> None:
+    def _look_up(self) -> None:
         """Narrows the selections to what the token may read, and checks that the history suffices."""
         if self._is_looked_up or not self._ranges:
             return
@@ -136,8 +127,8 @@ class UndoReport:
             # This must not fail the command. Another token, or a later attempt, may be able to read the keys.
             self._is_compacted = isinstance(error, Compacted)
 
-    def show(self, subject: str) -> None:
-        if not self._ranges or self.is_in_result:
+    def _show(self, subject: str) -> None:
+        if not self._ranges or self._is_in_result:
             return
         revisions = Revisions(self._ranges)
         if self._quiet and revisions.first == revisions.last:
