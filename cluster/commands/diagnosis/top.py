@@ -11,7 +11,7 @@ import asyncio
 import shutil
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Literal, NamedTuple
@@ -26,7 +26,7 @@ from rich.text import Text
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.output import output_option, print_json, size
-from cluster.diagnosis.activity import ClusterSample, History, NodeSample, Sampler
+from cluster.diagnosis.activity import ClusterSample, NodeSample, Sampler
 from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import Client
 
@@ -115,7 +115,7 @@ REQUEST_S = _Thresholds(yellow_s=0.05, red_s=0.25)
 SYNC_S = LOOP_LAG_S = _Thresholds(yellow_s=0.025, red_s=0.1)
 
 
-def render(cluster: ClusterSample, history: History) -> RenderableType:
+def render(cluster: ClusterSample, history: Sequence[ClusterSample]) -> RenderableType:
     return Panel(
         Group(*_parts(cluster, history)),
         title="[bold]raftkv top[/]",
@@ -125,7 +125,7 @@ def render(cluster: ClusterSample, history: History) -> RenderableType:
     )
 
 
-def _parts(cluster: ClusterSample, history: History) -> Iterator[RenderableType]:
+def _parts(cluster: ClusterSample, history: Sequence[ClusterSample]) -> Iterator[RenderableType]:
     yield _heading(cluster)
     for table in (_consensus(cluster), _requests(cluster), _machines(cluster)):
         yield Text()
@@ -210,15 +210,19 @@ def _machines(cluster: ClusterSample) -> Table:
     return table
 
 
-def _graphs(history: History) -> Iterator[RenderableType]:
-    if len(history.puts) < 2:
+def _graphs(history: Sequence[ClusterSample]) -> Iterator[RenderableType]:
+    if len(history) < 2:
         return
+
+    def slowest(latency_of: Callable[[NodeSample], float | None]) -> list[float]:
+        return [max((latency_of(node) or 0.0 for node in each.nodes), default=0.0) for each in history]
+
     grid = Table.grid(padding=(0, 2))
     for title, values, formatted in (
-        ("PUT/s", history.puts, count),
-        ("GET/s", history.gets, count),
-        ("PUT p99", history.put_p99_s, duration),
-        ("fsync p99", history.sync_p99_s, duration),
+        ("PUT/s", [each.puts for each in history], count),
+        ("GET/s", [each.gets for each in history], count),
+        ("PUT p99", slowest(lambda node: node.put_p99_s), duration),
+        ("fsync p99", slowest(lambda node: node.sync_p99_s), duration),
     ):
         grid.add_row(
             Text(title, "dim"), Text(bars(values), "green"), Text(f"up to {formatted(max(values))}", "dim")
