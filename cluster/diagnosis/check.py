@@ -14,5 +14,10 @@ class Check(NamedTuple):
     detail: str  # what was found and, unless that is ok, what to do
 
 
+def warning_if(has_problem: bool, name: str, detail: str, advice: str) -> Check:
+    """Returns a measurement as a warning with the advice, or else as "ok"."""
+    return Check(name, "warn", f"{detail}: {advice}") if has_problem else Check(name, "ok", detail)
+
+
 def gib(size: float) -> str:
     return f"{size / (1 << 30):.1f} GiB"

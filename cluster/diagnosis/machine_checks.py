@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
+from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib, warning_if
 from raftkv.service.resources import memory_limit
 from raftkv.storage.journal.disk import sync_data
 from raftkv.system.units import readable_size
@@ -42,9 +42,8 @@ def sync_check(directory: Path) -> Check:
         return Check("disk", "fail", f"{directory}: {error.strerror}: a node can't write its journal there")
     p50, p99 = times_ms[len(times_ms) // 2], times_ms[int(len(times_ms) * 0.99)]
     detail = f"fdatasync of {readable_size(SYNC_BYTES)}: p50 {p50:.2f} ms, p99 {p99:.2f} ms"
-    if p99 > SYNC_S_P99_MAX * 1000:
-        return Check("disk", "warn", f"{detail}: every write waits for it; use a faster or less busy disk")
-    return Check("disk", "ok", detail)
+    advice = "every write waits for it; use a faster or less busy disk"
+    return warning_if(p99 > SYNC_S_P99_MAX * 1000, "disk", detail, advice)
 
 
 def _time_syncs_ms(path: Path) -> list[float]:
@@ -93,21 +92,15 @@ def disk_space_check(directory: Path) -> Check:
     disk = os.statvfs(directory)
     free = disk.f_bavail * disk.f_frsize
     detail = f"{gib(free)} of {gib(disk.f_blocks * disk.f_frsize)} free"
-    if free < DISK_BYTES_MIN:
-        return Check(
-            "room", "warn", f"{detail}: the journal and snapshots need three times the data size plus 1 GiB"
-        )
-    return Check("room", "ok", detail)
+    advice = "the journal and snapshots need three times the data size plus 1 GiB"
+    return warning_if(free < DISK_BYTES_MIN, "room", detail, advice)
 
 
 def files_check(limit: int) -> Check:
     unlimited = limit == resource.RLIM_INFINITY
     detail = f"{'any number of' if unlimited else limit} open files are allowed"
-    if not unlimited and limit < OPEN_FILES_MIN:
-        return Check(
-            "open files", "warn", f"{detail}: each connection uses one; raise `ulimit -Hn`, LimitNOFILE"
-        )
-    return Check("open files", "ok", detail)
+    advice = "each connection uses one; raise `ulimit -Hn`, LimitNOFILE"
+    return warning_if(not unlimited and limit < OPEN_FILES_MIN, "open files", detail, advice)
 
 
 def memory_check(limit: int) -> Check:
