@@ -134,17 +134,9 @@ def _print_report(result: ClusterHealth, nodes: list[Node], *, as_json: bool) ->
 
 
 def _row(node: Node) -> list[object]:
+    ready = "-" if node.is_internal else "yes" if node.serves else "no"
     if not node.responded:
-        return [
-            node.name or "-",
-            node.url,
-            node.failure_label,
-            "-" if node.is_internal else "no",
-            "-",
-            "-",
-            "-",
-        ]
+        return [node.name or "-", node.url, node.failure_label, ready, "-", "-", "-"]
     status = node.status
     alarms = ", ".join(alarm["name"] for alarm in status["alarms"]) or "-"
-    ready = "yes" if node.serves else "no"
     return [node.name, node.url, status["role"], ready, status["term"], status["applied_index"], alarms]
