@@ -21,13 +21,9 @@ _CONTEXT_CHARACTERS = PREVIEW_CHARACTERS // 3  # shown before the first differen
 class _Value(NamedTuple):
     """A long value is represented by its digest, and `data` is empty."""
 
-    data: bytes
     content_type: str
+    data: bytes = b""
     sha256: str | None = None
-
-    @classmethod
-    def of_digest(cls, sha256: str, content_type: str) -> _Value:
-        return cls(data=b"", content_type=content_type, sha256=sha256)
 
     @property
     def digest(self) -> str:
@@ -125,26 +121,26 @@ def _kind_of_change(record: Record, old: _Value | None, new: _Value | None) -> s
 
 def _stored_value(stored: Mapping[str, Any]) -> _Value:
     if "sha256" in stored:
-        return _Value.of_digest(stored["sha256"], stored["content_type"])
+        return _Value(stored["content_type"], sha256=stored["sha256"])
     return _value(stored["value"], stored["content_type"])
 
 
 def _value_of_item(item: Item) -> _Value:
     if item.reference is not None:
-        return _Value.of_digest(item.reference.digest.hex(), item.content_type)
+        return _Value(item.content_type, sha256=item.reference.digest.hex())
     return _value(item.value, item.content_type)
 
 
 def _value(data: bytes, content_type: str) -> _Value:
     if len(data) > FILE_BYTES_MAX:
-        return _Value.of_digest(hashlib.sha256(data).hexdigest(), content_type)
-    return _Value(data, content_type)
+        return _Value(content_type, sha256=hashlib.sha256(data).hexdigest())
+    return _Value(content_type, data)
 
 
 def _new_value(record: Record) -> _Value:
     """Raises FormatError."""
     if record.file is not None:
-        return _Value.of_digest(file_digest(record.file), record.operation["content_type"])
+        return _Value(record.operation["content_type"], sha256=file_digest(record.file))
     return _value(*content_of(record))
 
 

@@ -81,15 +81,11 @@ async def _copy(
 
 def _tls() -> ssl.SSLContext | None:
     """Builds a TLS context from etcdctl's variables. Returns None if they name no CA and no certificate."""
-    ca, certificate, key = map(_path_in, ("ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"))
+    values = map(os.environ.get, ("ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"))
+    ca, certificate, key = (Path(value) if value else None for value in values)
     if not (ca or certificate):
         return None
     try:
         return tls_context(ca, certificate, key)
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
-
-
-def _path_in(variable: str) -> Path | None:
-    value = os.environ.get(variable)
-    return Path(value) if value else None
