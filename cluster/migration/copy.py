@@ -11,7 +11,7 @@ as long as etcd has it. If it expires on raftkv all the same, as in an outage, i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Final
@@ -22,6 +22,7 @@ from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, EtcdFailed, Page, 
 from raftkv.client import Client, ClientError, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Headroom, Size
+from raftkv.system.futures import race
 from raftkv.system.phrases import counted
 
 RENEWALS_PER_TTL: Final = 4
@@ -76,7 +77,7 @@ class Copy:
 
     async def run(self, *, once: bool) -> SyncResult:
         """Copies etcd and, unless `once`, follows it until `stop`. Raises EtcdFailed and ClientError."""
-        synced: SyncResult = await _race(self._copy(once=once), self._keep_leases())
+        synced: SyncResult = await race(self._copy(once=once), self._keep_leases())
         return synced
 
     async def _keep_leases(self) -> None:
@@ -169,7 +170,7 @@ class Copy:
                 reason = str(error) or type(error).__name__
                 self._report(f"the connection to etcd was lost ({reason}): comparing all keys")
                 self._etcd.next_endpoint()
-            await _race(self._stopping.wait(), asyncio.sleep(PAUSE_SECONDS))
+            await race(self._stopping.wait(), asyncio.sleep(PAUSE_SECONDS))
             if not self._stopping.is_set():
                 revision = (await self.sync()).revision
 
@@ -178,7 +179,7 @@ class Copy:
         endpoint = self._etcd.endpoint
         async with aclosing(self._etcd.changes(self._start, self._end, revision)) as changes:
             while True:
-                changed = await _race(
+                changed = await race(
                     anext(changes, None), self._stopping.wait(), self._wait_until_behind(endpoint)
                 )
                 if self._stopping.is_set() or changed is None or self._has_lost_keys:
@@ -307,15 +308,3 @@ def _operation(pair: Pair, ended_leases: set[int]) -> dict[str, Any]:
         return {"op": "delete", "key": key_text(pair.key)}
     lease = {"lease": f"{pair.lease:x}"} if pair.lease else {}
     return {"op": "put", "key": key_text(pair.key), "value": pair.value, **lease}
-
-
-async def _race(*awaitables: Awaitable[Any]) -> Any:
-    """Returns or raises the result of the first awaitable to finish, and cancels the others."""
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    return next(task for task in tasks if task in done).result()

@@ -32,6 +32,7 @@ from raftkv.client.responses import ClientError, Item, NotFound, PreconditionFai
 from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import requests_of
 from raftkv.client.writes import Writes
+from raftkv.system.futures import race
 from raftkv.system.threads import FORKED
 
 CHECK_INTERVAL_S_MAX: Final = 3.0  # A deleted key is restored within this time, however long the TTL is.
@@ -204,14 +205,7 @@ class Registration:
 
     async def _maintain_until_lease_is_lost(self) -> None:
         """Uses two tasks, so that a slow check cannot delay a renewal."""
-        tasks = [asyncio.create_task(self._keepalive.until_lost()), asyncio.create_task(self._keep_key())]
-        try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-        done.pop().result()
+        await race(self._keepalive.until_lost(), self._keep_key())
         raise Unavailable(transient("lease_lost", self._keepalive.cause))
 
     async def _keep_key(self) -> None:

@@ -51,6 +51,18 @@ async def wait_for_any(futures: Iterable[asyncio.Future[Any]], timeout_s: float 
     return bool(done)
 
 
+async def race(*awaitables: Awaitable[Any]) -> Any:
+    """Returns or raises the result of the first awaitable to finish, and cancels the others."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    return next(task for task in tasks if task in done).result()
+
+
 def wake(waiter: asyncio.Future[None] | None) -> None:
     """Resolves the future, if there is one and it is not done."""
     if waiter is not None and not waiter.done():
