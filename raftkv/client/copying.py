@@ -26,7 +26,7 @@ from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after
 from raftkv.client.durations import seconds_text
 from raftkv.client.encoding import Json, key_bytes, key_text
 from raftkv.client.headroom import Headroom
-from raftkv.client.reads import PAGE_ITEMS, Reads
+from raftkv.client.reads import PAGE_ITEMS, Reads, item_or_none
 from raftkv.client.responses import (
     NO_STATUS,
     ClientError,
@@ -330,14 +330,9 @@ class _Copy:
             yield self._pair(item, key_text(key), existing, is_adjacent=is_adjacent)
 
     async def _read_pair(self, source: str, destination: str) -> Pair | None:
-        existing, item = await self._get(destination), await self._get(source)
+        existing = await item_or_none(self._client, destination)
+        item = await item_or_none(self._client, source)
         return None if item is None else self._pair(item, destination, existing)
-
-    async def _get(self, key: str) -> Item | None:
-        try:
-            return await self._client.get_item(key)
-        except NotFound:
-            return None
 
     def _classify(self, pair: Pair) -> bool:
         """Returns whether the pair needs a write. Otherwise, it counts the pair as skipped, unchanged or

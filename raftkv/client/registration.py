@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-from contextlib import suppress
 from typing import Final, Self
 
 from raftkv.client.coordination import (
@@ -27,7 +26,7 @@ from raftkv.client.coordination import (
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of
 from raftkv.client.log_errors import log
-from raftkv.client.reads import Reads
+from raftkv.client.reads import Reads, item_or_none
 from raftkv.client.responses import ClientError, Item, NotFound, PreconditionFailed, Unavailable, transient
 from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import requests_of
@@ -222,12 +221,12 @@ class Registration:
             await self._sleep_up_to(min(self._ttl_s / KEEPALIVES_PER_TTL, CHECK_INTERVAL_S_MAX))
 
     async def _check_key(self) -> None:
-        item = await self._read_key()
+        item = await item_or_none(self._client, self.key)
         if not self._has_checked:
             self._has_checked, self._initial_item = True, item
         if item is None and self._is_superseded:
             await asyncio.sleep(STANDBY_S)
-            item = await self._read_key()
+            item = await item_or_none(self._client, self.key)
 
         if item is not None and item.lease == self._lease and (item.is_large or item.value == self._value):
             self._report_success(item.mod_revision)
@@ -242,11 +241,6 @@ class Registration:
             problem = transient("superseded", f"another instance has taken over, with lease {item.lease}")
             self._report_failure(PreconditionFailed(problem, item.mod_revision))
             self._is_superseded = True
-
-    async def _read_key(self) -> Item | None:
-        with suppress(NotFound):
-            return await self._client.get_item(self.key)
-        return None
 
     def _may_replace(self, item: Item) -> bool:
         """Returns False if the item may belong to a newer instance.

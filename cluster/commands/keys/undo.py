@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
@@ -25,6 +25,7 @@ from cluster.commands.wording import warn
 from raftkv.client import BadRequest, Change, Client, NotFound
 from raftkv.client.claims import is_claim
 from raftkv.client.encoding import key_bytes, key_text
+from raftkv.client.reads import item_or_none
 from raftkv.client.transport.requests import requests_of
 from raftkv.kv.record import Key
 from raftkv.model import Item
@@ -132,9 +133,8 @@ def _source_of(key: Key, sources: dict[Key, Key]) -> Key | None:
 
 
 async def _current(client: Client, key: Key) -> Item | None:
-    with suppress(NotFound):
-        return from_client_item(await client.get_item(key_text(key)))
-    return None
+    item = await item_or_none(client, key_text(key))
+    return None if item is None else from_client_item(item)
 
 
 async def _written_keys(
