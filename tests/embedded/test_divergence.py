@@ -57,7 +57,7 @@ class Process:
     async def checkpoint(self) -> None:
         """Makes calls until one of them has begun a checkpoint."""
         await self.ticks.inc()
-        while self.replica._replicator._player._log_bytes > 300:
+        while self.replica._replicator._player.log_bytes > 300:
             await self.ticks.inc()
         while self.replica._replicator._player.segment.number == 1:
             await self.ticks.inc()
