@@ -25,24 +25,17 @@ from cluster.commands.output import no_trunc_option, output_option
 from cluster.formats import CSV_DIALECTS, ENV_DIALECTS, IMPORT_FORMATS
 
 
-@dataclass(frozen=True, slots=True)
-class _Arguments:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Arguments(ImportOptions):
     file: str | None
     format: str | None
     dialect: str | None
     document: str | None
-    partial: bool | None
-    force: bool
-    no_ttl: bool
-    prefix: str | None
     prune: bool
-    max_deletes: int | None
     dry_run: bool
-    exit_code: bool
     from_etcd: str | None
     once: bool
     yes: bool
-    output: str
     endpoints: tuple[str, ...]
     timeout_s: float
 
@@ -100,10 +93,18 @@ Examples:
     help="Make --prefix match FILE: write only the differences, and delete the keys that FILE does not have.",
 )
 @click.option(
-    "--max-deletes", type=Number(0), help="With --prune, change nothing if more than N keys would be deleted."
+    "--max-deletes",
+    "deletes_max",
+    type=Number(0),
+    help="With --prune, change nothing if more than N keys would be deleted.",
 )
 @click.option("--dry-run", is_flag=True, help="Preview the changes without applying them.")
-@click.option("--exit-code", is_flag=True, help="With --dry-run, exit with code 4 if there are changes.")
+@click.option(
+    "--exit-code",
+    "reports_drift",
+    is_flag=True,
+    help="With --dry-run, exit with code 4 if there are changes.",
+)
 @click.option(
     "--from-etcd",
     metavar="URL[,URL…]",
@@ -121,7 +122,7 @@ Examples:
 @no_trunc_option
 @output_option
 @connection_options
-def import_(**given: Any) -> None:
+def import_(prefix: str | None, **given: Any) -> None:
     """Import keys from a file, a directory or a running etcd cluster.
 
     FILE can be NDJSON (as for POST /v1/batch), nested JSON, YAML, TOML, .env, .properties, CSV, or the output
@@ -135,7 +136,7 @@ def import_(**given: Any) -> None:
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,
     ETCDCTL_CERT and ETCDCTL_KEY have the same meaning as in etcdctl.
     """
-    args = _Arguments(**given)
+    args = _Arguments(prefix=prefix or "", **given)
     _check_modes(args)
     if args.file is None and args.from_etcd is not None:
         _import_etcd(args.from_etcd, args)
@@ -147,13 +148,13 @@ def import_(**given: Any) -> None:
 
 
 def _check_modes(args: _Arguments) -> None:
-    if args.exit_code and not args.dry_run:
+    if args.reports_drift and not args.dry_run:
         raise click.UsageError("--exit-code needs --dry-run")
-    if args.max_deletes is not None and not args.prune:
+    if args.deletes_max is not None and not args.prune:
         raise click.UsageError("--max-deletes needs --prune")
     if args.prune and (args.from_etcd is not None or args.partial or args.no_ttl):
         raise click.UsageError("--prune cannot be combined with --partial, --no-ttl or --from-etcd")
-    if args.prune and not (args.prefix or "").endswith("/"):
+    if args.prune and not args.prefix.endswith("/"):
         raise click.UsageError("--prune needs a --prefix that ends with a slash, such as app/")
 
 
@@ -173,7 +174,7 @@ def _import_etcd(urls: str, args: _Arguments) -> None:
         )
     from cluster.commands.keys import import_etcd  # The import of a file doesn't need to load this.
 
-    prefix, output = args.prefix or "", args.output
+    prefix, output = args.prefix, args.output
     import_etcd.copy(
         urls, prefix, args.endpoints, timeout_s=args.timeout_s, once=args.once, yes=args.yes, output=output
     )
@@ -182,17 +183,8 @@ def _import_etcd(urls: str, args: _Arguments) -> None:
 def _import_file(file: str, args: _Arguments) -> None:
     from cluster.formats.source import read  # Other commands don't need to load the parsers.
 
-    options = ImportOptions(
-        prefix=args.prefix or "",
-        partial=args.partial,
-        force=args.force,
-        no_ttl=args.no_ttl,
-        output=args.output,
-        reports_drift=args.exit_code,
-        deletes_max=args.max_deletes,
-    )
     request = BulkChange(
-        [Keys(prefix=options.prefix)],
+        [Keys(prefix=args.prefix)],
         only_missing=False,
         dry_run=args.dry_run,
         yes=args.yes,
@@ -206,9 +198,9 @@ def _import_file(file: str, args: _Arguments) -> None:
             read, source, file, args.format, dialect=args.dialect, document=args.document, once=args.prune
         )
         if args.prune:
-            status = import_and_prune(name, reader, request, options, undo)
+            status = import_and_prune(name, reader, request, args, undo)
         else:
-            job = FileImport(name, reader, request.connect, options, undo)
+            job = FileImport(name, reader, request.connect, args, undo)
             status = job.dry_run() if args.dry_run else job.run()
         if status:
             sys.exit(status)
