@@ -23,6 +23,8 @@ from raftkv.client.encoding import fields_of_key, key_text
 from raftkv.config import kinds
 from raftkv.system.phrases import inflected
 
+_OF_PREFIX = ("bytes", "keys")
+_OF_TOKEN = ("leases", "watches")
 _SIZE = kinds.size(0, 1 << 56)
 _PREFIX = click.argument("prefix", required=False)
 _TOKEN = click.option(
@@ -64,17 +66,11 @@ Examples:
 A limit of 0 blocks all new usage. Existing data that exceeds the quota is not deleted.""",
 )
 @_PREFIX
-@click.option(
-    "--bytes",
-    "bytes_max",
-    callback=_parse_size,
-    metavar="SIZE",
-    help="Maximum total size of keys and values.",
-)
-@click.option("--keys", "keys_max", type=Number(0), help="Maximum number of keys.")
+@click.option("--bytes", callback=_parse_size, metavar="SIZE", help="Maximum total size of keys and values.")
+@click.option("--keys", type=Number(0), help="Maximum number of keys.")
 @_TOKEN
-@click.option("--leases", "leases_max", type=Number(0), help="Maximum number of leases, cluster-wide.")
-@click.option("--watches", "watches_max", type=Number(0), help="Maximum number of watches per node.")
+@click.option("--leases", type=Number(0), help="Maximum number of leases, cluster-wide.")
+@click.option("--watches", type=Number(0), help="Maximum number of watches per node.")
 @click.option(
     "--keep-others/--replace",
     default=True,
@@ -84,33 +80,22 @@ A limit of 0 blocks all new usage. Existing data that exceeds the quota is not d
 @output_option
 @with_client
 def set_(
-    prefix: str | None,
-    bytes_max: int | None,
-    keys_max: int | None,
-    token: str | None,
-    leases_max: int | None,
-    watches_max: int | None,
-    keep_others: bool,
-    output: str,
-    client: SyncClient,
+    prefix: str | None, token: str | None, keep_others: bool, output: str, client: SyncClient, **limits: Any
 ) -> None:
     """Set the quota for PREFIX or for a token. The empty prefix ('') matches all keys."""
-    limits_keys = (bytes_max, keys_max) != (None, None)
-    limits_token = (leases_max, watches_max) != (None, None)
+    given = {what for what, limit in limits.items() if limit is not None}
     set_quota: Callable[..., int]
-    if prefix is not None and token is None and limits_keys and not limits_token:
-        owner, limits = fields_of_key(prefix, "prefix"), {"bytes": bytes_max, "keys": keys_max}
+    if prefix is not None and token is None and given and given.issubset(_OF_PREFIX):
+        owner, resources = fields_of_key(prefix, "prefix"), _OF_PREFIX
         set_quota = partial(client.set_prefix_quota, prefix)
-    elif token is not None and prefix is None and limits_token and not limits_keys:
-        owner, limits = (
-            {"token": id_of(token, client.tokens())},
-            {"leases": leases_max, "watches": watches_max},
-        )
+    elif token is not None and prefix is None and given and given.issubset(_OF_TOKEN):
+        owner, resources = {"token": id_of(token, client.tokens())}, _OF_TOKEN
         set_quota = partial(client.set_token_quota, owner["token"])
     else:
         raise click.UsageError(
             "specify a PREFIX with --bytes or --keys, or --token with --leases or --watches"
         )
+    limits = {what: limits[what] for what in resources}
     before = _quota_of(owner, client) if keep_others else {}
     merged = {
         f"{what}_max": before.get(f"{what}_max") if limit is None else limit for what, limit in limits.items()
@@ -181,7 +166,7 @@ def limits_in(quotas: Mapping[str, Any]) -> Iterator[Limit]:
     owners = [(prefix_text(each), each) for each in quotas["prefixes"]]
     owners += [(f"token {each['token']} {each['name'] or '(revoked)'}", each) for each in quotas["tokens"]]
     for owner, entry in owners:
-        for what in ("bytes", "keys", "leases", "watches"):
+        for what in (*_OF_PREFIX, *_OF_TOKEN):
             if (limit := entry.get(f"{what}_max")) is not None:
                 yield Limit(owner, what, entry[what], limit)
 
