@@ -46,7 +46,7 @@ class RunsUserCommand(click.Command):
 
 @contextmanager
 def handling_signals(
-    handler: Callable[[int, FrameType | None], None], *numbers: signal.Signals
+    handler: Callable[[int, FrameType | None], None] | signal.Handlers, *numbers: signal.Signals
 ) -> Iterator[None]:
     """Installs the handler for the block, except for signals that are ignored, as with nohup."""
     before = {signum: signal.getsignal(signum) for signum in numbers}
