@@ -92,7 +92,8 @@ class Checkpoints:
                 each = saved.get(name, self._initial[name])
                 state = states.get(name, initial[name]).value
                 if keeps_per_process:
-                    _warn_not_saved(name, attributes.leave_per_process_local(each.defaults))
+                    for attribute in attributes.leave_per_process_local(each.defaults):
+                        log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
                 attributes.restore(each, state=state, initial=initial[name].value)
         except Exception as error:  # including whatever an object's `_deserialize` raises
             raise ReplicaError(f"the checkpoint can't be loaded: {error}") from error
@@ -289,11 +290,6 @@ def _chooses_what_is_saved(kind: type) -> bool:
         and method.__module__.partition(".")[0] not in sys.stdlib_module_names
         for method in methods
     )
-
-
-def _warn_not_saved(name: str, attributes: Sequence[str]) -> None:
-    for attribute in attributes:
-        log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
 
 
 def _shared_values(encoded: Mapping[str, _EncodedObject]) -> dict[str, list[SharedValue]]:
