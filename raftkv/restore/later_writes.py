@@ -73,7 +73,7 @@ def on_members(disk: Salvaged, positions: Mapping[str, Position]) -> Iterator[La
 
 def in_backups(
     disk: Salvaged,
-    urls: Iterable[str],
+    urls: Collection[str],
     open_store: OpenStore,
     warn: Callable[[str], None],
     on_unchecked: Callable[[str, str], None],
@@ -86,10 +86,13 @@ def in_backups(
     def compare(store: BackupStore, url: str) -> None:
         found.extend(_in_store(disk, store, url, warn, partial(on_unchecked, location_of(url)), on_replaced))
 
-    missed = search_stores(disk.recovered.cluster, disk.stores, urls, open_store, compare)
-    # Once backups have ended, their store may have been deleted.
-    if disk.recovered.source.protections.has_backups is not False:
-        for location, reason in missed.items():
+    # Once backups have ended, their store may have been deleted. It counts only if the operator names it.
+    has_ended = disk.recovered.source.protections.has_backups is False
+    named = {location_of(url) for url in urls if url}
+    for location, reason in search_stores(
+        disk.recovered.cluster, disk.stores, urls, open_store, compare
+    ).items():
+        if location in named or not has_ended:
             on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
     return found
 
