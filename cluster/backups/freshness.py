@@ -14,6 +14,7 @@ from raftkv.raft.core.quorum import majority
 
 NODE_S: Final = 5.0  # The timeout for each node. It is long enough for an election.
 HEALTHY_LEADER_S: Final = 1.0  # A leader without an alarm is asked only because alarms spread with a delay.
+STATUS_ATTEMPTS_MAX: Final = 10  # to get past the unready nodes behind a load balancer
 
 
 class ChosenNode(NamedTuple):
@@ -35,17 +36,21 @@ def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
                 statuses[url] = found
                 client.check_ready(url, timeout_s=NODE_S)
                 # Only now does it have every acknowledged write. A load balancer may choose another node.
-                if (found := client.status(url, timeout_s=NODE_S))["ready"]:
-                    return ChosenNode(url, "", found)
+                for _ in range(STATUS_ATTEMPTS_MAX):
+                    if (found := client.status(url, timeout_s=NODE_S))["ready"]:
+                        return ChosenNode(url, "", found)
     url = max(statuses, key=lambda each: statuses[each]["applied_index"])
     found = client.status(url)  # Its data has aged while the others were tried.
     return ChosenNode(url, describe_staleness(found), found)
 
 
-def describe_suspension(client: SyncClient, status: Mapping[str, Any]) -> str:
-    """Says why the backup may have another history than the cluster, or returns "". `status` is that of any
-    node. Revisions can't tell, because a rolled-back cluster is behind its backup, so the leader is asked."""
-    leader = status.get("leader")
+def describe_suspension(client: SyncClient, chosen: ChosenNode, *, may_fail: bool = False) -> str:
+    """Says why the backup may have another history than the cluster, or returns "". Revisions can't tell,
+    because a rolled-back cluster is behind its backup, so the leader is asked. A leader whose backups fail
+    can't tell either, which `may_fail` accepts."""
+    if chosen.warning:
+        return "no quorum could confirm that the backup store has the cluster's latest state"
+    status, leader = chosen.status, chosen.status.get("leader")
     if leader is not None and leader != status["name"]:
         members = (each for each in status.get("members", ()) if each["name"] == leader)
         alarms = {alarm["name"]: alarm for each in members for alarm in each.get("alarms", ())}
@@ -57,13 +62,16 @@ def describe_suspension(client: SyncClient, status: Mapping[str, Any]) -> str:
                 "has this cluster's history. Run `raftkv doctor`"
             )
         status = found or status
-    if not (status.get("archive") or {}).get("diverged"):
-        return ""
-    return (
-        "backups are suspended, because the backup store has another history than this cluster, as after a "
-        "rollback of its disks, or is too old to be compared. The backup has none of the cluster's writes "
-        "since then. Run `raftkv doctor`"
-    )
+    archive = status.get("archive") or {}
+    if archive.get("diverged"):
+        return (
+            "backups are suspended, because the backup store has another history than this cluster, as after "
+            "a rollback of its disks, or is too old to be compared. The backup has none of the cluster's "
+            "writes since then. Run `raftkv doctor`"
+        )
+    if (status.get("log_archive") or archive).get("state") == "failing" and not may_fail:
+        return "backups fail, so the backup may lack writes, or have another history. Run `raftkv doctor`"
+    return ""
 
 
 def _status_of(

@@ -8,6 +8,7 @@ import os
 import random
 import re
 from collections import defaultdict
+from itertools import cycle
 from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
@@ -380,7 +381,7 @@ def test_a_log_that_outgrows_the_memory_is_still_read(source: Source, tmp_path: 
         (None, None, None, True),
         ("unmounted", "current", None, True),
         ("store", None, None, True),
-        ("store", "failing", None, True),
+        ("store", "lagging", None, True),
         ("store", "current", None, False),
         ("store", "standby", None, False),
         ("store", "standby", "mirror_failing", False),
@@ -485,7 +486,7 @@ def test_an_unusable_download_directory_is_an_unavailable_store(source: Source, 
 
 @pytest.mark.parametrize(
     ("log_state", "later_writes", "code"),
-    [("failing", 1, 1), ("failing", 0, 0), ("current", 1, 0), (None, 1, 0)],
+    [("lagging", 1, 1), ("lagging", 0, 0), ("failing", 0, 1), ("current", 1, 0), (None, 1, 0)],
 )
 def test_verify_fails_if_writes_could_not_be_archived(source, log_state, later_writes, code) -> None:
     entry = describe_snapshot(source.publish(12))
@@ -504,7 +505,7 @@ def test_verify_fails_if_writes_could_not_be_archived(source, log_state, later_w
             for words in ([], ["--no-strict"], [entry["id"]])
         )
 
-    assert (default.exit_code, "archiving is behind" in default.stderr) == (code, bool(code))
+    assert (default.exit_code, "Run `raftkv doctor`" in default.stderr) == (code, bool(code))
     assert (lenient.exit_code, named.exit_code) == (0, 0)
 
 
@@ -551,6 +552,18 @@ def test_a_partitioned_node_does_not_vouch_for_the_store(
         result = run("backup", *command.split(), "--endpoints", f"{partitioned.url},{other.url}")
 
     assert (result.exit_code, shortfall in result.stderr) == (int(bool(shortfall)), True), result.stderr
+
+
+def test_one_ready_node_behind_a_balancer_describes_the_cluster(source, tmp_path) -> None:
+    """The others are cut off, and have no store yet."""
+    files = serving(tmp_path / "local", source.publish(12))
+    ready = member(files, ready=True, archive={"store": source.store.url})
+    turns = cycle([member(files), member(files), ready])
+
+    with node(lambda request: (next(turns) if request.target == "/v1/status" else ready)(request)) as proxy:
+        result = run_against(proxy, "backup", "verify")
+
+    assert (result.exit_code, ": sound: " in result.stdout) == (0, True), result.stderr
 
 
 @pytest.mark.parametrize(("available_mib", "is_parallel"), [(300, True), (200, False)])
