@@ -354,5 +354,5 @@ def test_a_cluster_is_copied_while_its_store_is_down(tmp_path: Path) -> None:
 
         copied = cluster.run("backup", "create", tmp_path / "copy")
 
-        assert (copied.returncode, "instead of the store" in copied.stderr) == (0, True)
+        assert (copied.returncode, "from a node's disk" in copied.stderr) == (0, True)
         assert "earth" in cluster.run("backup", "export", "planet", "--from", tmp_path / "copy").stdout
