@@ -32,9 +32,10 @@ class SlowReplay:
         monkeypatch.setattr(applier.Applier, "apply", apply_or_pause)
 
 
-def status_of(node, path, body=None):
+def status_of(node, path, body=None, method=None):
+    request = urllib.request.Request(node.url + path, body, method=method)
     try:
-        with urllib.request.urlopen(node.url + path, body, timeout=HANG_S) as response:
+        with urllib.request.urlopen(request, timeout=HANG_S) as response:
             return response.status
     except urllib.error.HTTPError as error:
         with error:
@@ -79,3 +80,30 @@ def test_stale_reads_wait_for_what_was_committed_before_the_start(tmp_path, monk
             replay.name = ""
         wait_until(lambda: 503 not in stale_reads(node))
         assert stale_reads(node) == ({400, 401} if has_token else {200})  # 400 is what etcd responds.
+
+
+@pytest.mark.parametrize("has_token", [True, False])
+def test_a_joining_node_gives_no_access_to_backups_before_it_knows_the_tokens(
+    tmp_path, monkeypatch, has_token
+):
+    replay, (first, second) = SlowReplay(monkeypatch), members(2)
+    store = {"snapshots": (tmp_path / "store").as_uri()}
+    first |= {"data_dir": tmp_path / "n1", "member": first["member"][:1], **store}
+    second |= {"data_dir": tmp_path / "n2", "join": True, **store}
+    with ExitStack() as stack:
+        client = stack.enter_context(Node(**first, auth="off")).client
+        path = f"/v1/snapshots/{client.create_snapshot()['id']}"
+        client.put("secret", "value")
+        replay.name, replay.last_index = "n2", client.status()["applied_index"]
+        if has_token:
+            client.create_token("reader", [("read", "")])
+        client.add_member("n2", peer=second["raft"], client_url=f"http://{second['api']}")
+        node = stack.enter_context(Node(**second))
+        try:
+            wait_until(lambda: node.client.status()["applied_index"] == replay.last_index)
+            assert status_of(node, f"{path}/manifest") == status_of(node, f"{path}/chunks/0") == 503
+            assert status_of(node, path, method="DELETE") == 503
+        finally:
+            replay.name = ""
+        wait_until(lambda: status_of(node, f"{path}/chunks/0") != 503)
+        assert status_of(node, f"{path}/chunks/0") == (401 if has_token else 200)
