@@ -171,6 +171,23 @@ async def test_changes_get_the_right_time_after_the_clock_is_set(tmp_path: Path,
         await until(lambda: node.machine.history.unix_ms(node.log_time_ms()) / 1000 > time.time() + 80_000)
 
 
+async def test_a_change_keeps_its_time_after_a_restart(tmp_path: Path, monkeypatch) -> None:
+    step_s = 0
+    clock = SimpleNamespace(time=lambda: time.time() + step_s, monotonic=time.monotonic)
+    monkeypatch.setattr(raft_node, "time", clock)
+    async with started(tmp_path, ALONE) as node:
+        await node.wait_ready()
+        outcome = put(node)
+        await until(lambda: outcome)
+        log_time_ms = node.machine.log_time_ms
+        written_ms = node.machine.history.unix_ms(log_time_ms)
+    step_s = 86_400
+    async with started(tmp_path, ALONE) as node:
+        await node.wait_ready()
+        await until(lambda: len(node.machine.history.clock) > 1)
+        assert node.machine.history.unix_ms(log_time_ms) == written_ms
+
+
 async def test_a_node_stops_when_it_could_not_restart(leader, fatals, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(raft_node, "VERIFY_DISK_S", 0)
     (tmp_path / IDENTITY_FILE).unlink()

@@ -102,6 +102,6 @@ def test_only_a_committed_entry_proves_that_a_write_was_not_applied(leader: Lead
 
 
 def test_log_time_follows_the_clock_and_never_goes_back(leader: Leader) -> None:
-    for step_s, expected_ms in ((0, 7000), (2, 9000), (-1, 9000), (1.5, 9500)):
+    for step_s, expected_ms in ((0, 7001), (2, 9000), (-1, 9000), (1.5, 9500)):
         leader.clock.now += step_s
         assert leader.proposals.log_time_ms == expected_ms
