@@ -142,6 +142,22 @@ def test_the_timeline_offers_its_first_second_and_what_is_newer_than_it(
     assert "--to-time 2020-01-03T00:00:00" in page.locator(".timeline").inner_text()
 
 
+def test_the_timeline_offers_times_when_the_log_is_older_than_its_backups(nodes, open_page):
+    status = nodes.status("n1") | {"archive": {"store": "s3://kv"}}
+    begin = {"index": 1, "revision": None, "time": None}
+    end = {"index": 9, "revision": 4, "time": "2020-01-02T00:00:00Z"}
+    backup = {"cluster": "c", "pinned": {}, "damaged": {}, "lost_values": [], "lost_entries": []}
+    backup |= {"restorable": [{"from": begin, "to": end}], "restorable_until": end["time"]}
+    page = open_page(nodes.api_url("n1"), view="cluster", timezone_id="UTC")
+    page.route("**/v1/status", lambda route: route.fulfill(json=status, headers=FROM_NODE))
+    page.route("**/v1/backups", lambda route: route.fulfill(json={"backups": [backup]}, headers=FROM_NODE))
+    page.get_by_role("link", name="Backups").click()
+    expect(page.locator(".spans")).to_contain_text("from an unknown time")
+    for day, text in {1: "--to-time 2020-01-01T12:00:00", 2: "can't be restored"}.items():
+        page.get_by_label("Moment").fill(f"2020-01-0{day}T12:00")
+        expect(page.locator(".timeline")).to_contain_text(text)
+
+
 def test_a_watch_on_the_api_page_can_be_stopped(nodes: LocalCluster, open_page: OpenPage) -> None:
     page = open_page(nodes.api_url("n1"), view="reference")
     page.locator("summary", has_text="GET/v1/watch").first.click()

@@ -167,10 +167,10 @@ class BackupsView extends Part {
 
   showTimeline() {
     const { snapshots, status, chosen } = this;
-    const spans = this.spans.filter(({ from, to }) => from && to);
+    const spans = this.spans.filter(({ to }) => to);
     const times = [
       status.time * 1000,
-      ...spans.flatMap(({ from, to }) => [from, to]),
+      ...spans.flatMap(({ from, to }) => [from || to, to]),
       ...snapshots.map(({ at }) => at),
     ];
     const to = (this.to = Math.max(...times));
@@ -285,10 +285,10 @@ class BackupsView extends Part {
   }
 }
 
-/** Returns the restorable spans in milliseconds. A time that the store doesn't know is NaN. */
+/** Returns the restorable spans in milliseconds. A beginning that the store doesn't know is 0, and such an end NaN. */
 function spansOf({ restorable, restorable_until: until }) {
   return restorable.map(({ from, to }, at) => ({
-    from: Date.parse(from.time),
+    from: Date.parse(from.time) || 0,
     to: Date.parse(at === restorable.length - 1 ? until : to.time),
     revision: to.revision,
   }));
