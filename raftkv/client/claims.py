@@ -1,11 +1,15 @@
-"""Recognizes the keys with which clients hold locks and queue jobs. PURE."""
+"""Recognizes the keys with which clients hold locks and queue jobs. PURE.
+
+A job and its delay are written together, or not at all. Alone, the job would run early, and the delay would
+hold back another job with the same ID. So whoever leaves out one of them finds the other through `job_of`.
+"""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-_QUEUE_CLAIM: Final = re.compile(r"/taken/\d{12,}\Z")
+_QUEUE_CLAIM: Final = re.compile(r"/taken/(\d{12,})\Z")
 _JOB: Final = re.compile(r"/jobs/\d{12,}\Z")
 _LEASE: Final = re.compile(r"[0-9a-f]+")  # A Consul session has another form.
 
@@ -26,6 +30,11 @@ def is_claim(key: str, lease: str | None) -> bool:
 def is_delay(key: str, value: bytes | str | None) -> bool:
     """Whether the key delays a job. It is a claim without a holder, so it can be copied with its expiry."""
     return value in (b"backoff", "backoff") and _QUEUE_CLAIM.search(key) is not None
+
+
+def job_of(key: str) -> str:
+    """Returns the key of the job that a delay's key belongs to. A job's key is returned as it is."""
+    return _QUEUE_CLAIM.sub(r"/jobs/\1", key)
 
 
 def is_job_key(key: str) -> bool:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, TypeAlias, get_args
 
-from raftkv.client.claims import is_claim, is_delay, is_job_key
+from raftkv.client.claims import is_claim, is_delay, is_job_key, job_of
 from raftkv.client.coordination import Coordination
 from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after, transaction
 from raftkv.client.durations import seconds_text
@@ -340,7 +340,8 @@ class _Copy:
         source, counts = pair.source, self._counts
         counts.has_delays |= _is_delay(source)
         omits_claim = self._prefix and not self._moves and self._is_claim(source)
-        if omits_claim or (self._existing == "skip" and pair.existing and not pair.is_copied):
+        is_skipped = (job_of(source.key) if _is_delay(source) else source.key) in counts.skipped
+        if omits_claim or is_skipped or (self._existing == "skip" and pair.existing and not pair.is_copied):
             counts.skipped.add(source.key)
         elif pair.is_copied and not self._moves:
             counts.unchanged += 1
@@ -378,6 +379,7 @@ class _Copy:
         """Returns the number of keys written. A TaskGroup would wrap errors in an ExceptionGroup."""
         passes = [_is_delay, self._follows_delays] if self._counts.has_delays else [self._follows_delays]
         done, counts = 0, _Counts(is_writing=True)
+        counts.skipped = self._counts.skipped  # The delays come first, and must know which jobs are skipped.
         on_progress(done)
         in_flight: deque[asyncio.Task[int]] = deque()
 
@@ -542,7 +544,7 @@ class _Expiries:
 
 
 def _is_delay(item: Item) -> bool:
-    return is_delay(item.key, item.value)
+    return item.lease is not None and is_delay(item.key, item.value)
 
 
 def _check_names(source: str, destination: str, *, prefix: bool) -> None:

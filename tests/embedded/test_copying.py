@@ -387,6 +387,15 @@ async def test_a_job_is_never_copied_before_its_delay(client: Client, count) -> 
     assert [job.state async for job in client.queue("b").jobs()] == ["ready", *["delayed"] * count]
 
 
+@both_sizes
+async def test_a_delay_is_skipped_with_its_job(client: Client, count) -> None:
+    await client.queue("b").put("own")
+    for _ in range(count + 1):
+        await client.queue("a").put("later", delay_s=3600)
+    assert (await client.copy("a/", "b/", prefix=True, existing="skip")).keys == 2 * count
+    assert [job.state async for job in client.queue("b").jobs()] == ["ready", *["delayed"] * count]
+
+
 @both_methods
 async def test_a_delayed_job_that_is_added_meanwhile_stays_at_the_source(client: Client, method) -> None:
     for _ in range(8 * MANY):  # The first write begins before the last page is read.
