@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
+from raftkv.client.claims import job_of
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Size
 from raftkv.kv import record
@@ -140,6 +141,7 @@ class RevertPlan:
     leased_keys: list[Key] = field(default_factory=list)  # These are skipped too, but counted separately.
     attached_leases: set[int] = field(default_factory=set)  # The puts need these leases.
     renames: dict[Key, Key] = field(default_factory=dict)  # Maps the source of a rename to its destination.
+    partners: dict[Key, Key] = field(default_factory=dict)  # Maps a job to its delay, and the reverse.
 
     @property
     def leased(self) -> int:
@@ -152,6 +154,7 @@ class RevertPlan:
 
     def consider(self, difference: Difference) -> bool:
         """Includes the difference unless it must be skipped, and returns whether it was included."""
+        self.link_delay(difference.new)
         if self.only_missing and difference.old is not None:
             if difference.new is not None:
                 self.skip(difference.key, "it exists with different content")
@@ -176,6 +179,24 @@ class RevertPlan:
 
     def skip(self, key: Key, reason: str) -> None:
         self.skipped.append((key, reason))
+
+    def link_delay(self, item: Item | None) -> bool:
+        """Links a delay to its job, and returns whether the item is one. Its value may be only a digest."""
+        if item is None or not item.lease or _digest(item) != hashlib.sha256(b"backoff").digest():
+            return False
+        if (job := key_bytes(job_of(key_text(item.key)))) != item.key:
+            self.partners |= {job: item.key, item.key: job}
+        return job != item.key
+
+    def keep_jobs_with_delays(self) -> None:
+        """Completes the plan: takes back each write that would separate a job from its delay."""
+        left_alone = {*self.leased_keys, *(key for key, _ in self.skipped)}
+        split = {write.key: write for write in self.writes if self.partners.get(write.key) in left_alone}
+        for key, write in split.items():
+            self.counts["deleted" if write.is_deletion else "changed" if write.revision else "created"] -= 1
+            self.skip(key, "a job and its delay are reverted only together, unless you select just one")
+        self.writes = [write for write in self.writes if write.key not in split]
+        self.examples = [each for each in self.examples if each.key not in split]
 
     def phases(self, *, deleting_last: bool) -> Phases:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.

@@ -84,11 +84,12 @@ def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_mis
     for key, each in sorted(written.items()):
         if each.is_restored:
             continue
+        except_delays = [item for item in (each.before, each.current) if not plan.link_delay(item)]
         if each.later_revision:
             plan.skip(key_bytes(key), f"it was written again in revision {each.later_revision}")
         elif only_missing and each.current is not None:
             plan.skip(key_bytes(key), "it exists")
-        elif _is_claim(each.before) or _is_claim(each.current):
+        elif any(map(_is_claim, except_delays)):
             plan.skip(key_bytes(key), "it records the holder of a lock or a job")
         elif each.before is not None and each.before.lease in expired_leases:
             plan.skip(
@@ -96,6 +97,7 @@ def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_mis
             )
         else:
             plan.include(Difference(each.current, each.before))
+    plan.keep_jobs_with_delays()
     # The keys that an undo deletes may have replaced those that it restores, so it must be able to do both.
     plan.validates = plan.counts["deleted"] > 0
     return plan

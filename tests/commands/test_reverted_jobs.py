@@ -1,0 +1,70 @@
+"""A revert or an undo writes a job and its delay together, or neither."""
+
+from __future__ import annotations
+
+import json
+import shlex
+
+import pytest
+
+from tests.cluster.commands import run_text
+from tests.commands.imports import client, export, shared_node
+
+__all__ = ["client", "shared_node"]
+
+DELAY_S = 3600
+
+
+def jobs(client, queue: str) -> list[tuple[bytes, str]]:
+    return [(job.value, job.state) for job in client.queue(queue).jobs()]
+
+
+def undo_of(*arguments: str) -> list[str]:
+    return shlex.split(json.loads(run_text("kv", *arguments, "-o", "json").stdout)["undo"])[1:]
+
+
+@pytest.mark.parametrize("option", ["--undo", "--to-revision"])
+def test_a_job_is_restored_without_its_delay_only_if_it_is_selected_alone(client, option) -> None:
+    client.queue("q").put("now")
+    client.queue("q").put("later", delay_s=DELAY_S)
+    before = client.revision()
+    client.delete_prefix("q/")
+    revert = ["kv", "revert", option, str(client.revision() if option == "--undo" else before), "--yes"]
+    done = run_text(*revert, "--prefix=q/")
+    assert (done.returncode, jobs(client, "q")) == (0, [(b"now", "ready")])
+    assert f"q/jobs/{2:012}: left alone" in done.stderr
+    assert "2 created" in done.stderr
+    assert run_text(*revert, f"q/jobs/{2:012}").returncode == 0
+    assert jobs(client, "q") == [(b"now", "ready"), (b"later", "ready")]
+
+
+@pytest.mark.parametrize("option", ["--undo", "--to-revision"])
+def test_a_job_is_restored_if_its_delay_still_exists(client, option) -> None:
+    client.queue("q").put("later", delay_s=DELAY_S)
+    before = client.revision()
+    client.delete(f"q/jobs/{1:012}")
+    revision = client.revision() if option == "--undo" else before
+    assert run_text("kv", "revert", option, str(revision), "--prefix=q/", "--yes").returncode == 0
+    assert jobs(client, "q") == [(b"later", "delayed")]
+
+
+def test_the_undo_of_a_copy_removes_its_delay(client) -> None:
+    client.queue("app").put("later", delay_s=DELAY_S)
+    client.queue("copy").put("own")
+    assert run_text(*undo_of("cp", "--prefix", "app/", "copy/", "--overwrite"), "--yes").returncode == 0
+    assert jobs(client, "copy") == [(b"own", "ready")]
+
+
+def test_the_undo_of_an_import_removes_its_delay(client) -> None:
+    client.queue("app").put("later", delay_s=DELAY_S)
+    export("ndjson")
+    assert run_text(*undo_of("import", "in", "--prefix=copy/"), "--yes").returncode == 0
+    assert list(client.list("copy/")) == []
+
+
+def test_an_undo_keeps_the_delay_of_a_job_that_it_leaves_alone(client) -> None:
+    client.queue("app").put("later", delay_s=DELAY_S)
+    undo = undo_of("cp", "--prefix", "app/", "copy/")
+    client.put(f"copy/jobs/{1:012}", "edited")
+    assert run_text(*undo, "--yes").returncode == 0
+    assert jobs(client, "copy") == [(b"edited", "delayed")]
