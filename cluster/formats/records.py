@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
-from raftkv.client.claims import is_delay
+from raftkv.client.claims import is_claim, is_delay
 from raftkv.client.encoding import key_bytes, key_of
 from raftkv.model import DEFAULT_CONTENT_TYPE, TTL_MS_MIN
 
@@ -104,7 +104,11 @@ class Record(NamedTuple):
 
     @property
     def is_delay(self) -> bool:
-        return is_delay(self.key, self.operation.get("value"))
+        return self.is_temporary and is_delay(self.key, self.operation.get("value"))
+
+    @property
+    def is_claim(self) -> bool:
+        return is_claim(self.key, self.lease) and not self.is_delay
 
     @property
     def plain_put(self) -> dict[str, Any] | None:

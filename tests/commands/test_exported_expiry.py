@@ -108,9 +108,9 @@ def test_a_job_is_imported_after_its_delay(client, source, mode) -> None:
 
 def test_a_job_that_frees_space_follows_its_delay_too(client) -> None:
     client.queue("app").put("x" * 1500, delay_s=TTL_S)
-    client.queue("tight").put("x" * 2000)
+    client.put(f"tight/jobs/{1:012}", "x" * 1500, content_type="text/plain; a=" + "b" * 50)
     export("ndjson")
-    client.set_prefix_quota("tight/", bytes_max=2500)
+    client.set_prefix_quota("tight/", bytes_max=2000)
     assert load("--prefix=tight/", "--no-partial").returncode == 0
     delay, job = (client.get_item(f"tight/{folder}/{1:012}") for folder in ("taken", "jobs"))
     assert delay.mod_revision < job.mod_revision

@@ -102,7 +102,7 @@ def test_jobs_and_locks_that_were_claimed_at_the_export_are_free_after_an_import
         assert job.value == b"letter"
 
 
-def test_a_delayed_job_stays_delayed_unless_expiries_are_dropped(kv, client, tmp_path):
+def test_a_delayed_job_stays_delayed_even_if_expiries_are_dropped(kv, client, tmp_path):
     client.queue("from/mail").put("letter", delay_s=3600)
     for name, options in {"ndjson": (), "dir": ("--format=dir",), "dropped": ("--no-ttl",)}.items():
         assert (
@@ -123,7 +123,7 @@ def test_a_delayed_job_stays_delayed_unless_expiries_are_dropped(kv, client, tmp
         return job.state
 
     assert set(map(state, ("ndjson", "dir", "copy", "from"))) == {"delayed"}
-    assert set(map(state, ("dropped", "permanent", "timeless"))) == {"ready"}
+    assert set(map(state, ("dropped", "permanent", "timeless"))) == {"delayed"}
 
 
 @pytest.mark.parametrize(("name", "holds"), [("{:x}", True), ("{:d}", True), ("{:o}", False)])

@@ -113,7 +113,7 @@ class ExportFile:
 
     @property
     def records_expiries(self) -> bool:
-        return self.format in ("ndjson", "dir") and not self.no_ttl
+        return self.format in ("ndjson", "dir")
 
     def save(
         self, lines: Iterable[bytes], *, stripped_bytes: int = 0, copy_large: _CopyLarge | None = None
@@ -162,13 +162,15 @@ class ExportFile:
             for fields in map(msgspec.json.decode, ndjson.unsealed(lines)):
                 item, copy_to = item_of(fields), None
                 left_ms = fields.get("expires_in_ms")
-                if is_claim(item.key, item.lease) and (left_ms is None or not is_delay(item.key, item.value)):
+                if is_claim(item.key, item.lease) and not is_delay(item.key, item.value):
                     claims += 1
                     continue
                 if item.lease and not self.records_expiries:
+                    problem = "delays a job" if is_delay(item.key, item.value) else "expires"
+                    advice = ", or pass --no-ttl to export such keys as permanent" * (problem == "expires")
                     raise FormatError(
-                        f"the key {item.key!r} expires, which this format cannot record; use --format "
-                        "ndjson, or pass --no-ttl to export such keys as permanent"
+                        f"the key {item.key!r} {problem}, which this format cannot record; use --format "
+                        f"ndjson{advice}"
                     )
                 if item.is_large:
                     if self.format != "dir" or copy_large is None:
@@ -227,11 +229,12 @@ class ExportFile:
 
 
 def _as_permanent(line: bytes) -> bytes:
-    """A claim keeps its lease, by which an import recognizes and skips it."""
+    """A claim keeps its lease, by which an import recognizes and skips it. A delay keeps its time too."""
     if ndjson.LEASE_FIELD not in line:
         return line
     item = msgspec.json.decode(line)
-    item.pop("expires_in_ms", None)
+    if not is_delay(key_of(item), item.get("value")):
+        item.pop("expires_in_ms", None)
     if not is_claim(key_of(item), item["lease"]):
         del item["lease"]
     return ndjson.encoded(item)

@@ -16,7 +16,7 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, count
@@ -29,7 +29,7 @@ from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_UNKN
 from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_capacity import CapacityCheck, size_after
 from cluster.commands.keys.import_checks import ImportOptions, InputChecks
-from cluster.commands.keys.import_dry_run import DryRun
+from cluster.commands.keys.import_dry_run import Change, DryRun
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import put_file, read_limits, upload_rejection
@@ -46,8 +46,9 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.batch import iterate
-from raftkv.client.claims import is_claim, is_job_key
+from raftkv.client.claims import is_job_key, job_of
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
+from raftkv.client.reads import item_or_none
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.errors import Forbidden, ValueLost
 from raftkv.model import TTL_MS_MIN, UNREACHABLE_REVISION
@@ -64,6 +65,9 @@ INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
 # Few clusters allow larger transactions, so none is attempted for a file with more keys.
 TRANSACTION_KEYS_MAX = 1024
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
+
+_OTHER_JOB = "the queue has another job with this ID. Import it with another --prefix"
+_UNKNOWN_DELAY = "the input lacks the time of this job's delay. Add the job with `raftkv queue put --delay`"
 
 _BatchLine = dict[str, Any]
 
@@ -158,6 +162,11 @@ class FileImport:
 
     async def _check_values(self, source: Source, checks: InputChecks) -> None:
         """Compares the values that look damaged with the stored ones."""
+        records = (record async for record in self._records(source) if record.key in checks.suspects)
+        async with self._connect() as client:
+            checks.check(await self._changes(client, records))
+
+    async def _changes(self, client: Client, records: AsyncIterator[Record]) -> list[Change]:
         plan = DryRun()
 
         def on_error(record: Record, error: ClientError) -> None:
@@ -166,10 +175,8 @@ class FileImport:
                 raise error
             plan.add(record, None)
 
-        records = (record async for record in self._records(source) if record.key in checks.suspects)
-        async with self._connect() as client:
-            await self._read_keys(client, records, plan.add, on_error)
-        checks.check(plan.changes)
+        await self._read_keys(client, records, plan.add, on_error)
+        return plan.changes
 
     async def _compare(self, source: Source) -> DryRun:
         plan, is_partial = DryRun(), self._options.is_partial(source)
@@ -237,8 +244,24 @@ class FileImport:
                 await write(self._to_write(source, lambda key: key in first))
             jobs: list[Record] = []
             await write(_except_jobs(self._to_write(source, lambda key: key not in first), source, jobs))
-            if jobs:
-                await write(iterate(jobs))
+            rejected = await self._reject_jobs(client, jobs)
+            jobs = [each for each in jobs if job_of(each.key) not in rejected]
+            for is_delay in (True, False) if jobs else ():
+                await write(iterate([each for each in jobs if each.is_delay == is_delay]))
+
+    async def _reject_jobs(self, client: Client, records: list[Record]) -> set[str]:
+        """Rejects the jobs that would lose their delays or replace other jobs, and returns their keys."""
+        timeless = (each for each in records if each.is_delay and each.expires_in_ms is None)
+        rejected = {job_of(each.key): _UNKNOWN_DELAY for each in timeless}
+        jobs = [each for each in records if not each.is_delay and "if_revision" not in each.operation]
+        for _, key, old, new in await self._changes(client, iterate(jobs)) if jobs else ():
+            if old and new and old.digest != new.digest:
+                with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
+                    if await item_or_none(client, f"{key.rpartition('/jobs/')[0]}/last"):
+                        rejected[key] = _OTHER_JOB
+        for key, reason in rejected.items():
+            self._reject(f"{key}: {reason}")
+        return set(rejected)
 
     async def _check_capacity(self, client: Client, source: Source) -> set[str]:
         """Returns the keys to write first, which free space. Raises ClientError if the file won't fit."""
@@ -264,7 +287,9 @@ class FileImport:
         That applies the cluster's own limits and permissions, which a check in the client would duplicate.
         A dry run ignores permissions, so that a read-only token can preview an import.
         """
-        invalid: set[tuple[str, str]] = set()
+        jobs = [each async for each in self._records(source) if _is_of_job(each, source)]
+        rejected = await self._reject_jobs(client, jobs)
+        invalid = {(each.location, each.key) for each in jobs if job_of(each.key) in rejected}
         out_of_space: list[tuple[Record, ClientError]] = []
 
         def reject(record: Record, error: ClientError) -> None:
@@ -405,13 +430,13 @@ class FileImport:
         async for record in self._records(source):
             if not selects(record.key):
                 continue
-            if _is_claim(record):
+            if record.is_claim:
                 self._counts.claims += 1
             elif record.expires_in_ms == 0:
                 self._counts.expired += 1
             else:
                 loses_lease = record.lease and not record.store and "ttl" not in record.operation
-                self._counts.leased += bool(loses_lease and not self._options.no_ttl)
+                self._counts.leased += bool(loses_lease and not (self._options.no_ttl or record.is_delay))
                 yield record
 
     async def _records(self, source: Source) -> AsyncIterator[Record]:
@@ -428,11 +453,9 @@ class FileImport:
                         f"{record.key!r} would become {prefix + record.key!r}. For a folder, end --prefix "
                         "with a slash, or pass --force if this is intended"
                     )
-                if record.expires_in_ms is not None:
-                    record = (
-                        record._replace(expires_in_ms=None) if self._options.no_ttl else record.with_ttl()
-                    )
-                yield record.with_key(prefix + record.key) if prefix else record
+                record = record.with_key(prefix + record.key) if prefix else record
+                is_permanent = self._options.no_ttl and not record.is_delay
+                yield record._replace(expires_in_ms=None) if is_permanent else record.with_ttl()
 
     async def _with_type_that_fits(self, record: Record) -> Record:
         if self._content_type_bytes_max is None:
@@ -444,23 +467,22 @@ class FileImport:
 async def _except_jobs(
     records: AsyncIterator[Record], source: Source, jobs: list[Record]
 ) -> AsyncIterator[Record]:
-    """Moves the jobs into `jobs`, to be written once their delays are. NDJSON can have a delay only if it is
-    an export, so other lines keep streaming, unless they could overtake a job."""
+    """Moves the jobs and their delays into `jobs`, and any line that could overtake a job."""
     async for record in records:
-        if is_job_key(record.key) and (jobs or not source.is_ndjson or "mod_revision" in record.operation):
+        if _is_of_job(record, source) or (jobs and is_job_key(record.key)):
             jobs.append(record)
         else:
             yield record
 
 
-def _is_claim(record: Record) -> bool:
-    if record.is_delay:
-        return record.expires_in_ms is None  # Without its expiry, it would hold the job for ever.
-    return is_claim(record.key, record.lease)
+def _is_of_job(record: Record, source: Source) -> bool:
+    """Whether it is a job or a delay. NDJSON that is not an export has deliberate writes instead."""
+    is_exported = not source.is_ndjson or "mod_revision" in record.operation
+    return is_exported and (record.is_delay or is_job_key(record.key))
 
 
 def _is_skipped(record: Record) -> bool:
-    return _is_claim(record) or record.expires_in_ms == 0
+    return record.is_claim or record.expires_in_ms == 0
 
 
 def _without_effect(record: Record) -> _BatchLine:
