@@ -138,18 +138,27 @@ def test_lines_that_are_not_exported_keep_their_order(client) -> None:
     assert client.get_item(first).mod_revision < client.get_item("marker").mod_revision
 
 
-@pytest.mark.parametrize("line", ["list app/", "get --prefix app/", "get --stale app/session"])
-def test_a_listed_key_becomes_permanent_only_on_request(client, line) -> None:
+def save_items() -> None:
+    lines = run_text("kv", "list", "app/", "-o", "json").stdout.splitlines()
+    Path("in").write_text(f"[{','.join(lines)}]")
+
+
+def test_an_item_of_a_page_becomes_permanent_only_on_request(client) -> None:
     client.put("app/session", "x", ttl_s=TTL_S)
-    Path("in").write_text(run_text("kv", *line.split(), "-o", "json").stdout)
+    save_items()
     assert_rejected(client, "--no-ttl")
     assert (load("--no-ttl").returncode, expires(client, "app/app/session")) == (0, False)
 
 
-def test_a_list_is_imported_if_only_its_claims_expire(client) -> None:
+def test_the_items_of_a_page_are_imported_if_only_claims_expire(client) -> None:
     with client.lock("app/lock"):
-        Path("in").write_text(run_text("kv", "list", "app/", "-o", "json").stdout)
+        save_items()
     assert (load("--prefix=copy/").returncode, len(list(client.list("copy/")))) == (0, len(SETTINGS))
-    client.queue("app/mail").put("later", delay_s=TTL_S)
-    Path("in").write_text(run_text("kv", "list", "app/", "-o", "json").stdout)
-    assert_rejected(client, "--no-ttl")
+
+
+@pytest.mark.parametrize("line", ["list app/", "get --prefix app/", "get --stale app/session"])
+def test_a_listing_is_a_valid_batch(client, line) -> None:
+    client.put("app/session", "x", ttl_s=TTL_S)
+    lines, errors = run_text("kv", *line.split(), "-o", "json").stdout.splitlines(), []
+    client.batch(list(map(json.loads, lines)), lambda result: errors.append(result.error))
+    assert errors == [None] * len(lines)
