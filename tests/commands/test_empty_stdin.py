@@ -1,0 +1,31 @@
+"""An empty regular file on stdin is a value, whereas other empty input suggests a forgotten one."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.commands.imports import client, shared_node
+
+__all__ = ["client", "shared_node"]
+
+
+def put(stdin) -> int:
+    command = [Path(sys.executable).with_name("raftkv"), "kv", "put", "app/mode"]
+    return subprocess.run(command, stdin=stdin, capture_output=True, check=False).returncode
+
+
+def test_an_empty_file_is_a_value(client) -> None:
+    Path("empty").touch()
+    with open("empty", "rb") as file:
+        assert (put(file), client.get("app/mode").value) == (0, b"")
+
+
+def test_other_empty_input_is_rejected(client) -> None:
+    Path("read").write_text("a shell loop has read this")
+    with open("read", "rb") as file:
+        file.seek(0, os.SEEK_END)
+        assert [put(stdin) for stdin in (subprocess.PIPE, subprocess.DEVNULL, file)] == [2, 2, 2]
+    assert client.get("app/mode").value == b"fast"
