@@ -31,6 +31,7 @@ from cluster.formats.records import (
     UnknownExpiry,
     decode_base64,
 )
+from raftkv.client.claims import is_delay
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 from raftkv.model import EXPORT_ANNOUNCEMENT, EXPORT_METADATA
 from raftkv.system.phrases import counted
@@ -169,17 +170,20 @@ class Parser:
         # Only the records of an export have `mod_revision`.
         if "mod_revision" not in document:
             return Record(location, document)
+        # A listing has null here, or is a JSON document. Only an export of 0.11.0 or earlier has neither.
+        is_listed = document.get("expires_in_ms", 0 if self._line else None) is None
         expires_in_ms = document.pop("expires_in_ms", None)
         if not isinstance(expires_in_ms, int | None):
             raise FormatError(f'{location} has an "expires_in_ms" that is not an integer')
         record = Record(location, document, lease=document.get("lease"), expires_in_ms=expires_in_ms)
-        # A line without a time may be from an export of 0.11.0. An item of a JSON document never is.
-        if expires_in_ms is None and self._line == 0:
+        if is_listed and record.lease:
+            if is_delay(record.key, document.get("value")):
+                raise FormatError(f"{location} delays a job, but only `raftkv kv export` records its time")
             self._report_lease(record, "a TTL or a lease, but only `raftkv kv export` records its time")
         return record
 
     def _report_lease(self, record: Record, what: str) -> None:
-        if record.lease and not (record.is_claim or record.is_delay):
+        if record.lease and not record.is_claim:
             self._report(UnknownExpiry(f"{record.location} has {what}"))
 
     def _verify(self, end: dict[str, Any], location: str) -> None:

@@ -104,7 +104,8 @@ class Record(NamedTuple):
 
     @property
     def is_delay(self) -> bool:
-        return self.is_temporary and is_delay(self.key, self.operation.get("value"))
+        """Without its time, as in an export of 0.11.0, a delay is just a claim."""
+        return self.expires_in_ms is not None and is_delay(self.key, self.operation.get("value"))
 
     @property
     def is_claim(self) -> bool:

@@ -138,27 +138,28 @@ def test_lines_that_are_not_exported_keep_their_order(client) -> None:
     assert client.get_item(first).mod_revision < client.get_item("marker").mod_revision
 
 
-def save_items() -> None:
-    lines = run_text("kv", "list", "app/", "-o", "json").stdout.splitlines()
-    Path("in").write_text(f"[{','.join(lines)}]")
+def save_listing(line: str) -> None:
+    """`items` stands for those of `GET /v1/kv`, which are an array without any times."""
+    text = run_text("kv", *line.replace("items", "list app/").split(), "-o", "json").stdout
+    if line == "items":
+        items = [json.loads(each) for each in text.splitlines()]
+        text = json.dumps([{name: each[name] for name in each if name != "expires_in_ms"} for each in items])
+    Path("in").write_text(text)
 
 
-def test_an_item_of_a_page_becomes_permanent_only_on_request(client) -> None:
+@pytest.mark.parametrize("line", ["list app/", "get --prefix app/", "get --stale app/session", "items"])
+def test_a_listed_key_becomes_permanent_only_on_request(client, line) -> None:
     client.put("app/session", "x", ttl_s=TTL_S)
-    save_items()
+    save_listing(line)
     assert_rejected(client, "--no-ttl")
     assert (load("--no-ttl").returncode, expires(client, "app/app/session")) == (0, False)
 
 
-def test_the_items_of_a_page_are_imported_if_only_claims_expire(client) -> None:
+@pytest.mark.parametrize("line", ["list app/", "items"])
+def test_a_listing_is_imported_with_claims_but_not_with_delays(client, line) -> None:
     with client.lock("app/lock"):
-        save_items()
+        save_listing(line)
     assert (load("--prefix=copy/").returncode, len(list(client.list("copy/")))) == (0, len(SETTINGS))
-
-
-@pytest.mark.parametrize("line", ["list app/", "get --prefix app/", "get --stale app/session"])
-def test_a_listing_is_a_valid_batch(client, line) -> None:
-    client.put("app/session", "x", ttl_s=TTL_S)
-    lines, errors = run_text("kv", *line.split(), "-o", "json").stdout.splitlines(), []
-    client.batch(list(map(json.loads, lines)), lambda result: errors.append(result.error))
-    assert errors == [None] * len(lines)
+    client.queue("app/mail").put("later", delay_s=TTL_S)
+    save_listing(line)
+    assert_rejected(client, "delays a job", "--no-ttl")

@@ -59,14 +59,13 @@ def test_keys_that_only_look_like_jobs_are_overwritten(client, format) -> None:
 
 
 @pytest.mark.parametrize("options", [[], ["--no-ttl"]])
-def test_a_job_is_left_out_if_its_delay_has_no_time(client, options) -> None:
+def test_an_export_without_times_is_imported_whole(client, options) -> None:
     client.queue("app/q").put("now")
     client.queue("app/q").put("later", delay_s=DELAY_S)
     listed = run_text("kv", "export", "--prefix=app/", "--strip-prefix", "--no-end").stdout
     Path("in").write_text(re.sub(',"expires_in_ms":[0-9]+', "", listed))
-    assert_rejected(client, "queue put --delay", "--prefix=copy/", "--no-partial", *options)
-    assert load("--prefix=copy/", *options).returncode == 2
-    assert (jobs(client, "copy/q"), list(client.list("copy/q/taken/"))) == ([(b"now", "ready")], [])
+    assert load("--prefix=copy/", *options).returncode == 0
+    assert jobs(client, "copy/q") == [(b"now", "ready"), (b"later", "ready")]
 
 
 @pytest.mark.parametrize("options", [[], ["--no-ttl"]])

@@ -309,7 +309,7 @@ def test_the_commands_show_a_keys_expiry(raftkv_node, tmp_path) -> None:
         shown = json.loads(run_text("kv", command, "session", "-o", "json").stdout)
         assert (shown["lease"], shown["expires_in_ms"] > 500_000) == (lease, True)
     stale = json.loads(run_text("kv", "get", "session", "--stale", "-o", "json").stdout)
-    assert stale == {name: value for name, value in shown.items() if name != "expires_in_ms"}
+    assert stale == shown | {"expires_in_ms": None}
     (tmp_path / "saved").write_text(json.dumps(shown) + "\n")
     assert run_text("kv", "import", str(tmp_path / "saved"), "--prefix", "b/").returncode == 0
     assert raftkv_node.client.get("b/session").value == b"x"

@@ -66,9 +66,6 @@ INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
 TRANSACTION_KEYS_MAX = 1024
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 
-_OTHER_JOB = "the queue has another job with this ID. Import it with another --prefix"
-_UNKNOWN_DELAY = "the input lacks the time of this job's delay. Add the job with `raftkv queue put --delay`"
-
 _BatchLine = dict[str, Any]
 
 
@@ -250,18 +247,16 @@ class FileImport:
                 await write(iterate([each for each in jobs if each.is_delay == is_delay]))
 
     async def _reject_jobs(self, client: Client, records: list[Record]) -> set[str]:
-        """Rejects the jobs that would lose their delays or replace other jobs, and returns their keys."""
-        timeless = (each for each in records if each.is_delay and each.expires_in_ms is None)
-        rejected = {job_of(each.key): _UNKNOWN_DELAY for each in timeless}
+        """Rejects the jobs that would replace other jobs, and returns their keys."""
+        rejected = set()
         jobs = [each for each in records if not each.is_delay and "if_revision" not in each.operation]
         for _, key, old, new in await self._changes(client, iterate(jobs)) if jobs else ():
             if old and new and old.digest != new.digest:
                 with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
                     if await item_or_none(client, f"{key.rpartition('/jobs/')[0]}/last"):
-                        rejected[key] = _OTHER_JOB
-        for key, reason in rejected.items():
-            self._reject(f"{key}: {reason}")
-        return set(rejected)
+                        rejected.add(key)
+                        self._reject(f"{key}: the queue has another job with this ID. Use another --prefix")
+        return rejected
 
     async def _check_capacity(self, client: Client, source: Source) -> set[str]:
         """Returns the keys to write first, which free space. Raises ClientError if the file won't fit."""
@@ -436,7 +431,7 @@ class FileImport:
                 self._counts.expired += 1
             else:
                 loses_lease = record.lease and not record.store and "ttl" not in record.operation
-                self._counts.leased += bool(loses_lease and not (self._options.no_ttl or record.is_delay))
+                self._counts.leased += bool(loses_lease and not self._options.no_ttl)
                 yield record
 
     async def _records(self, source: Source) -> AsyncIterator[Record]:
