@@ -14,6 +14,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+from raftkv.api.pipeline.reads import linearizable_read
 from raftkv.api.pipeline.request import Request, Streamed, no_body, path_parameter
 from raftkv.api.pipeline.routes.snapshots import LOCAL
 from raftkv.api.rest.schemas import snapshots as schemas
@@ -25,7 +26,7 @@ from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.errors import BadRequest, Draining, InternalError, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service.consensus import Snapshots
-from raftkv.storage.snapshot.codec import encode_manifest
+from raftkv.storage.snapshot.codec import encode_manifest, index_and_revision, is_snapshot_id
 
 OPERATIONS_MAX = 100  # how many finished operations are remembered
 CHUNKS_SENT_MAX = 4  # the limit on concurrent chunks; each holds about 8 MiB until the client has read it
@@ -57,8 +58,10 @@ async def get_manifest(request: Request) -> Response:
 
 
 async def delete_snapshot(request: Request) -> Response:
-    name = path_parameter(request, "id")
-    await request.service.consensus.snapshots.delete(name)
+    name, snapshots = path_parameter(request, "id"), request.service.consensus.snapshots
+    if snapshots.publishes:  # A partitioned node reaches the store, but doesn't hear of revocations.
+        await linearizable_read(request)
+    await snapshots.delete(name)
     return json_response(200, schemas.SnapshotDeleted(deleted=name))
 
 
@@ -70,6 +73,8 @@ class Downloads:
 
     async def get_chunk(self, request: Request) -> Streamed:
         name, number = _chunk_address(request)
+        if is_snapshot_id(name) and index_and_revision(name)[0] > request.service.machine.applied_index:
+            await linearizable_read(request)  # The data must not be newer than the tokens that admit to it.
         if self._chunks_in_flight >= CHUNKS_SENT_MAX:
             raise Overloaded(
                 f"{self._chunks_in_flight} snapshot chunks are already being sent; try again shortly"
