@@ -32,7 +32,7 @@ def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
     for url in dict.fromkeys((client.node, *client.endpoints, *members)):
         with suppress(ClientError):
             found = client.status(url, timeout_s=NODE_S)
-            if found["cluster_id"] == status["cluster_id"]:
+            if status["cluster_id"] in (found["cluster_id"], ""):  # A forming node has no id yet.
                 statuses[url] = found
                 client.check_ready(url, timeout_s=NODE_S)
                 # Only now does it have every acknowledged write. A load balancer may choose another node.

@@ -94,6 +94,8 @@ async def test_a_forming_node_rejects_requests_and_names_whom_it_waits_for(tmp_p
         for request in (node.check_formed, lambda: put(node)):
             with pytest.raises(NotReady, match="is waiting for n3"):
                 request()
+        with pytest.raises(NotReady, match="is waiting for n3"):
+            await node.snapshots.listed()
         status = node.status()
         assert (status.ready, status.started, status.protocol_level) == (False, False, 0)
 
