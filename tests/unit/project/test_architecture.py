@@ -382,7 +382,7 @@ WITHOUT_KEYS = {
     "read_barrier resolver resolving retiring stored_values transfer_leadership values watches write writes",
     "service.exports": "check_count slot",
     "service.watches": "closing leave reached resume",
-    "machine": "bytes has_legacy_rules history keys leases objects quotas revision tokens",
+    "machine": "applied_index bytes has_legacy_rules history keys leases objects quotas revision tokens",
     "machine.history": "compacted_to floor gaps is_whole isolates position_for was_rolled_back window",
     "machine.leases": "charged noted",
 }
