@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
-from raftkv.client.claims import job_of
+from raftkv.client.claims import job_key
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Size
 from raftkv.kv import record
@@ -141,7 +141,6 @@ class RevertPlan:
     leased_keys: list[Key] = field(default_factory=list)  # These are skipped too, but counted separately.
     attached_leases: set[int] = field(default_factory=set)  # The puts need these leases.
     renames: dict[Key, Key] = field(default_factory=dict)  # Maps the source of a rename to its destination.
-    partners: dict[Key, Key] = field(default_factory=dict)  # Maps a job to its delay, and the reverse.
 
     @property
     def leased(self) -> int:
@@ -154,11 +153,12 @@ class RevertPlan:
 
     def consider(self, difference: Difference) -> bool:
         """Includes the difference unless it must be skipped, and returns whether it was included."""
-        self.link_delay(difference.new)
         if self.only_missing and difference.old is not None:
             if difference.new is not None:
                 self.skip(difference.key, "it exists with different content")
-        elif any(item is not None and item.lease for item in difference):
+        elif any(item is not None and item.lease for item in difference) and not (
+            difference.new is None and is_delay(difference.old)  # It would hold back any job with its ID.
+        ):
             self.leased_keys.append(difference.key)
         else:
             self.include(difference)
@@ -180,29 +180,11 @@ class RevertPlan:
     def skip(self, key: Key, reason: str) -> None:
         self.skipped.append((key, reason))
 
-    def link_delay(self, item: Item | None) -> bool:
-        """Links a delay to its job, and returns whether the item is one. Its value may be only a digest."""
-        if item is None or not item.lease or _digest(item) != hashlib.sha256(b"backoff").digest():
-            return False
-        if (job := key_bytes(job_of(key_text(item.key)))) != item.key:
-            self.partners |= {job: item.key, item.key: job}
-        return job != item.key
-
-    def keep_jobs_with_delays(self) -> None:
-        """Completes the plan: takes back each write that would separate a job from its delay."""
-        left_alone = {*self.leased_keys, *(key for key, _ in self.skipped)}
-        split = {write.key: write for write in self.writes if self.partners.get(write.key) in left_alone}
-        for key, write in split.items():
-            self.counts["deleted" if write.is_deletion else "changed" if write.revision else "created"] -= 1
-            self.skip(key, "a job and its delay are reverted only together, unless you select just one")
-        self.writes = [write for write in self.writes if write.key not in split]
-        self.examples = [each for each in self.examples if each.key not in split]
-
     def phases(self, *, deleting_last: bool) -> Phases:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.
 
         A lease that was created for a key's TTL is removed together with its last key. So keys always leave
-        a lease only after the puts that need it.
+        a lease only after the puts that need it. And a delay ends only after its job is replaced.
         """
         phases, renames = Phases([], [], [], []), dict(self.renames)
         unlinked, destinations = {write.key: write for write in self.writes}, set(renames.values())
@@ -211,7 +193,9 @@ class RevertPlan:
                 phases.linked.append(linked)
         phases.linked.sort(key=lambda writes: sum(write.growth.bytes for write in writes))
         for write in unlinked.values():
-            if write.detached_lease in self.attached_leases or (deleting_last and write.is_deletion):
+            ends_delay = bool(write.detached_lease and job_key(key_text(write.key)))
+            is_last = ends_delay or (deleting_last and write.is_deletion)
+            if is_last or write.detached_lease in self.attached_leases:
                 phases.last.append(write)
             else:
                 (phases.growing if write.growth.needs_space else phases.first).append(write)
@@ -225,6 +209,13 @@ class Phases(NamedTuple):
     linked: list[list[Write]]  # In each list, a write removes the value that the one before has restored.
     growing: list[Write]
     last: list[Write]
+
+
+def is_delay(item: Item | None) -> bool:
+    """Like `claims.is_delay`, for an item whose value may be only a digest."""
+    if item is None or not item.lease or job_key(key := key_text(item.key), "taken") != key:
+        return False
+    return _digest(item) == hashlib.sha256(b"backoff").digest()
 
 
 def _take_chain(renames: dict[Key, Key], key: Key) -> Iterator[Key]:

@@ -1,7 +1,7 @@
 """Recognizes the keys with which clients hold locks and queue jobs. PURE.
 
-A job and its delay are written together, or not at all. Alone, the job would run early, and the delay would
-hold back another job with the same ID. So whoever leaves out one of them finds the other through `job_of`.
+A job has several keys with its ID. Whoever leaves out the job must leave out all of them, or they would apply
+to another job with that ID.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-_QUEUE_CLAIM: Final = re.compile(r"/taken/(\d{12,})\Z")
+_QUEUE_CLAIM: Final = re.compile(r"/taken/\d{12,}\Z")
+_OF_JOB: Final = re.compile(r"/(?:jobs|taken|attempts|errors|dead)/(\d{12,})\Z")
 _JOB: Final = re.compile(r"/jobs/\d{12,}\Z")
 _LEASE: Final = re.compile(r"[0-9a-f]+")  # A Consul session has another form.
 
@@ -32,9 +33,10 @@ def is_delay(key: str, value: bytes | str | None) -> bool:
     return value in (b"backoff", "backoff") and _QUEUE_CLAIM.search(key) is not None
 
 
-def job_of(key: str) -> str:
-    """Returns the key of the job that a delay's key belongs to. A job's key is returned as it is."""
-    return _QUEUE_CLAIM.sub(r"/jobs/\1", key)
+def job_key(key: str, folder: str = "jobs") -> str | None:
+    """Given any key of a job, returns the one in that `folder` of its queue. Returns None for other keys."""
+    match = _OF_JOB.search(key)
+    return match and f"{key[: match.start()]}/{folder}/{match[1]}"
 
 
 def is_job_key(key: str) -> bool:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, TypeAlias, get_args
 
-from raftkv.client.claims import is_claim, is_delay, is_job_key, job_of
+from raftkv.client.claims import is_claim, is_delay, is_job_key, job_key
 from raftkv.client.coordination import Coordination
 from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after, transaction
 from raftkv.client.durations import seconds_text
@@ -213,7 +213,8 @@ class _Copy:
                     return None
                 if not step.add(pair, operations_max, self._limits["body_bytes_max"]):
                     return None
-        return step
+        # A job's attempts sort before it, so only a second pass can skip them with it.
+        return None if any(job_key(pair.source.key) in self._counts.skipped for pair in step.pairs) else step
 
     async def _run_in_steps(
         self, headroom: Headroom, dry_run: bool, on_progress: Callable[[int, int], None]
@@ -340,7 +341,7 @@ class _Copy:
         source, counts = pair.source, self._counts
         counts.has_delays |= _is_delay(source)
         omits_claim = self._prefix and not self._moves and self._is_claim(source)
-        is_skipped = (job_of(source.key) if _is_delay(source) else source.key) in counts.skipped
+        is_skipped = bool(counts.skipped) and job_key(source.key) in counts.skipped
         if omits_claim or is_skipped or (self._existing == "skip" and pair.existing and not pair.is_copied):
             counts.skipped.add(source.key)
         elif pair.is_copied and not self._moves:
@@ -379,7 +380,7 @@ class _Copy:
         """Returns the number of keys written. A TaskGroup would wrap errors in an ExceptionGroup."""
         passes = [_is_delay, self._follows_delays] if self._counts.has_delays else [self._follows_delays]
         done, counts = 0, _Counts(is_writing=True)
-        counts.skipped = self._counts.skipped  # The delays come first, and must know which jobs are skipped.
+        counts.skipped = self._counts.skipped  # A skipped job's other keys may come before it.
         on_progress(done)
         in_flight: deque[asyncio.Task[int]] = deque()
 

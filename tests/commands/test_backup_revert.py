@@ -96,13 +96,3 @@ def test_keys_that_are_written_while_large_values_are_read_are_reverted(
 
     assert (result.returncode, "2 changed" in result.stderr) == (0, True), result.stderr
     assert (client.get("busy").value, client.get("large").value) == (b"good", VALUE[:5000])
-
-
-def test_a_job_is_not_restored_without_its_delay(client, tmp_path) -> None:
-    client.queue("q").put("now")
-    client.queue("q").put("later", delay_s=3600)
-    revert = save(client, tmp_path / "saved")
-    client.delete_prefix("q/")
-
-    assert f"q/jobs/{2:012}: left alone" in run_text(*revert).stderr
-    assert [job.value for job in client.queue("q").jobs()] == [b"now"]

@@ -29,6 +29,36 @@ def test_a_partial_import_leaves_out_a_job_whose_id_is_in_use(client, name) -> N
     assert jobs(client, "copy") == [(b"own", "ready"), (b"second", "delayed")]
 
 
+@pytest.mark.parametrize("own", ["jobs", "dead"])
+@pytest.mark.parametrize("exported", ["jobs", "dead"])
+def test_no_key_of_a_rejected_job_is_written(client, exported, own) -> None:
+    for folder in (exported, "attempts", "errors"):
+        client.put(f"app/{folder}/{1:012}", "9")
+    client.put("copy/last", "1")
+    client.put(f"copy/{own}/{1:012}", "own")
+    export("ndjson")
+    assert load("--prefix=copy/").returncode == 2
+    assert [item.value for item in client.list("copy/") if item.key.endswith("01")] == [b"own"]
+
+
+def test_a_job_and_a_dead_letter_of_one_export_may_share_an_id(client) -> None:
+    client.queue("app").put("new")
+    client.put(f"app/dead/{1:012}", "old")
+    export("ndjson")
+    assert [load("--prefix=copy/").returncode for _ in range(2)] == [0, 0]
+    assert jobs(client, "copy") == jobs(client, "app")
+
+
+@pytest.mark.parametrize("others", [0, 3])
+def test_a_copy_skips_every_key_of_a_skipped_job(client, others) -> None:
+    for _ in range(1 + others):
+        client.put(f"from/attempts/{client.queue('from').put('copied'):012}", "9")
+    client.queue("copy").put("own")
+    assert run_text("kv", "cp", "--prefix", "from/", "copy/", "--skip-existing").returncode == 0
+    found = [(job.value, job.attempts) for job in client.queue("copy").jobs()]
+    assert found == [(b"own", 0), *[(b"copied", 9)] * others]
+
+
 @pytest.mark.parametrize("options", [[], ["--dry-run"]])
 @pytest.mark.parametrize("format", ["yaml", "dir"])
 def test_a_complete_import_writes_nothing_if_an_id_is_in_use(client, format, options) -> None:

@@ -1,4 +1,4 @@
-"""A revert or an undo writes a job and its delay together, or neither."""
+"""An undo writes a job and its delay together, or neither. A revert to a revision always restores the job."""
 
 from __future__ import annotations
 
@@ -23,13 +23,11 @@ def undo_of(*arguments: str) -> list[str]:
     return shlex.split(json.loads(run_text("kv", *arguments, "-o", "json").stdout)["undo"])[1:]
 
 
-@pytest.mark.parametrize("option", ["--undo", "--to-revision"])
-def test_a_job_is_restored_without_its_delay_only_if_it_is_selected_alone(client, option) -> None:
+def test_an_undo_restores_a_job_without_its_delay_only_if_it_is_selected_alone(client) -> None:
     client.queue("q").put("now")
     client.queue("q").put("later", delay_s=DELAY_S)
-    before = client.revision()
     client.delete_prefix("q/")
-    revert = ["kv", "revert", option, str(client.revision() if option == "--undo" else before), "--yes"]
+    revert = ["kv", "revert", "--undo", str(client.revision()), "--yes"]
     done = run_text(*revert, "--prefix=q/")
     assert (done.returncode, jobs(client, "q")) == (0, [(b"now", "ready")])
     assert f"q/jobs/{2:012}: left alone" in done.stderr
@@ -46,6 +44,31 @@ def test_a_job_is_restored_if_its_delay_still_exists(client, option) -> None:
     revision = client.revision() if option == "--undo" else before
     assert run_text("kv", "revert", option, str(revision), "--prefix=q/", "--yes").returncode == 0
     assert jobs(client, "q") == [(b"later", "delayed")]
+
+
+def test_an_undo_restores_a_job_that_waited_for_a_retry(client) -> None:
+    client.queue("q").put("failed", delay_s=DELAY_S)
+    client.put(f"q/attempts/{1:012}", "1")
+    assert run_text(*undo_of("del", "--prefix", "q/", "--yes"), "--yes").returncode == 0
+    assert jobs(client, "q") == [(b"failed", "ready")]
+
+
+def test_a_revert_restores_a_job_whose_delay_has_ended(client) -> None:
+    client.queue("q").put("later", delay_s=DELAY_S)
+    before = client.revision()
+    client.delete(f"q/taken/{1:012}")
+    client.move(f"q/jobs/{1:012}", f"q/dead/{1:012}")
+    assert run_text("kv", "revert", "--to-revision", str(before), "--prefix=q/", "--yes").returncode == 0
+    assert jobs(client, "q") == [(b"later", "ready")]
+
+
+def test_a_revert_removes_the_delay_of_a_later_job_with_the_same_id(client) -> None:
+    client.queue("q").put("first")
+    before = client.revision()
+    client.delete_prefix("q/")
+    client.queue("q").put("later", delay_s=DELAY_S)
+    assert run_text("kv", "revert", "--to-revision", str(before), "--prefix=q/", "--yes").returncode == 0
+    assert jobs(client, "q") == [(b"first", "ready")]
 
 
 def test_the_undo_of_a_copy_removes_its_delay(client) -> None:

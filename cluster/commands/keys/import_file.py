@@ -46,7 +46,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.batch import iterate
-from raftkv.client.claims import is_job_key, job_of
+from raftkv.client.claims import is_job_key, job_key
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.client.reads import item_or_none
 from raftkv.config.limits import LIMIT_BY_NAME
@@ -242,19 +242,23 @@ class FileImport:
             jobs: list[Record] = []
             await write(_except_jobs(self._to_write(source, lambda key: key not in first), source, jobs))
             rejected = await self._reject_jobs(client, jobs)
-            jobs = [each for each in jobs if job_of(each.key) not in rejected]
-            for is_delay in (True, False) if jobs else ():
-                await write(iterate([each for each in jobs if each.is_delay == is_delay]))
+            jobs = [each for each in jobs if job_key(each.key) not in rejected]
+            for is_job in (False, True) if jobs else ():
+                await write(iterate([each for each in jobs if is_job_key(each.key) == is_job]))
 
-    async def _reject_jobs(self, client: Client, records: list[Record]) -> set[str]:
-        """Rejects the jobs that would replace other jobs, and returns their keys."""
-        rejected = set()
-        jobs = [each for each in records if not each.is_delay and "if_revision" not in each.operation]
-        for _, key, old, new in await self._changes(client, iterate(jobs)) if jobs else ():
+    async def _reject_jobs(self, client: Client, records: list[Record]) -> set[str | None]:
+        """Rejects the jobs and dead letters whose IDs others have, and returns their keys in `NAME/jobs/`."""
+        rejected: set[str | None] = set()
+        jobs = {each.key: each for each in records if "if_revision" not in each.operation}
+        probes: dict[str, Record] = {}
+        for key, record in jobs.items():
+            if key in (keys := (job_key(key), job_key(key, "dead"))):
+                probes |= {each: jobs.get(each, record).with_key(each) for each in filter(None, keys)}
+        for _, key, old, new in await self._changes(client, iterate(probes.values())) if probes else ():
             if old and new and old.digest != new.digest:
                 with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
-                    if await item_or_none(client, f"{key.rpartition('/jobs/')[0]}/last"):
-                        rejected.add(key)
+                    if await item_or_none(client, f"{key.rsplit('/', 2)[0]}/last"):
+                        rejected.add(job_key(key))
                         self._reject(f"{key}: the queue has another job with this ID. Use another --prefix")
         return rejected
 
@@ -284,7 +288,7 @@ class FileImport:
         """
         jobs = [each async for each in self._records(source) if _is_of_job(each, source)]
         rejected = await self._reject_jobs(client, jobs)
-        invalid = {(each.location, each.key) for each in jobs if job_of(each.key) in rejected}
+        invalid = {(each.location, each.key) for each in jobs if job_key(each.key) in rejected}
         out_of_space: list[tuple[Record, ClientError]] = []
 
         def reject(record: Record, error: ClientError) -> None:
@@ -462,18 +466,18 @@ class FileImport:
 async def _except_jobs(
     records: AsyncIterator[Record], source: Source, jobs: list[Record]
 ) -> AsyncIterator[Record]:
-    """Moves the jobs and their delays into `jobs`, and any line that could overtake a job."""
+    """Moves the keys of jobs into `jobs`, and any line that could overtake a job."""
     async for record in records:
-        if _is_of_job(record, source) or (jobs and is_job_key(record.key)):
+        if _is_of_job(record, source) or (jobs and job_key(record.key)):
             jobs.append(record)
         else:
             yield record
 
 
 def _is_of_job(record: Record, source: Source) -> bool:
-    """Whether it is a job or a delay. NDJSON that is not an export has deliberate writes instead."""
+    """Whether it is one of a job's keys. NDJSON that is not an export has deliberate writes instead."""
     is_exported = not source.is_ndjson or "mod_revision" in record.operation
-    return is_exported and (record.is_delay or is_job_key(record.key))
+    return is_exported and job_key(record.key) is not None
 
 
 def _is_skipped(record: Record) -> bool:

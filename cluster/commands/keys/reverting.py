@@ -161,7 +161,6 @@ async def _compare(
                     count += PAGE_ITEMS
                     progress.show(count)
     plan.add(page, source.items(start, keys.end))
-    plan.keep_jobs_with_delays()
     return plan
 
 

@@ -17,13 +17,20 @@ from typing import Final
 
 import click
 
-from cluster.backups.comparison import Difference, RevertPlan, from_client_item, same_content, with_digest
+from cluster.backups.comparison import (
+    Difference,
+    RevertPlan,
+    from_client_item,
+    is_delay,
+    same_content,
+    with_digest,
+)
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import Moves, Revisions
 from cluster.commands.progress import ProgressCounter
 from cluster.commands.wording import warn
 from raftkv.client import BadRequest, Change, Client, NotFound
-from raftkv.client.claims import is_claim
+from raftkv.client.claims import is_claim, job_key
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.reads import item_or_none
 from raftkv.client.transport.requests import requests_of
@@ -80,24 +87,31 @@ async def plan_undo(
 
 
 def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_missing: bool) -> RevertPlan:
-    plan = RevertPlan(prefers_atomic=True)
-    for key, each in sorted(written.items()):
-        if each.is_restored:
-            continue
-        except_delays = [item for item in (each.before, each.current) if not plan.link_delay(item)]
+    def obstacle(each: _WrittenKey) -> str:
         if each.later_revision:
-            plan.skip(key_bytes(key), f"it was written again in revision {each.later_revision}")
-        elif only_missing and each.current is not None:
-            plan.skip(key_bytes(key), "it exists")
-        elif any(map(_is_claim, except_delays)):
-            plan.skip(key_bytes(key), "it records the holder of a lock or a job")
-        elif each.before is not None and each.before.lease in expired_leases:
-            plan.skip(
-                key_bytes(key), "its earlier value is not restored, because its TTL or lease no longer exists"
-            )
+            return f"it was written again in revision {each.later_revision}"
+        if only_missing and each.current is not None:
+            return "it exists"
+        if any(_is_claim(item) and not is_delay(item) for item in (each.before, each.current)):
+            return "it records the holder of a lock or a job"
+        if each.before is not None and each.before.lease in expired_leases:
+            return "its earlier value is not restored, because its TTL or lease no longer exists"
+        return ""
+
+    obstacles = {key: obstacle(each) for key, each in sorted(written.items()) if not each.is_restored}
+    for key in obstacles:
+        # Without its delay a job would run early, unless it has been due before, and waits for a retry.
+        has_delay = is_delay(written[key].before) or is_delay(written[key].current)
+        job = job_key(key) if has_delay and job_key(key, "attempts") not in written else None
+        if job in obstacles and (obstacles[key] or obstacles[job]):
+            together = "a job and its delay are undone only together, unless you select just one"
+            obstacles[key], obstacles[job] = obstacles[key] or together, obstacles[job] or together
+    plan = RevertPlan(prefers_atomic=True)
+    for key, reason in obstacles.items():
+        if reason:
+            plan.skip(key_bytes(key), reason)
         else:
-            plan.include(Difference(each.current, each.before))
-    plan.keep_jobs_with_delays()
+            plan.include(Difference(written[key].current, written[key].before))
     # The keys that an undo deletes may have replaced those that it restores, so it must be able to do both.
     plan.validates = plan.counts["deleted"] > 0
     return plan
