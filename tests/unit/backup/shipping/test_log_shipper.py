@@ -212,6 +212,20 @@ def test_a_newly_elected_leader_uploads_within_the_interval(node: Node) -> None:
     assert follower.sent() == follower.journal_entries()
 
 
+@pytest.mark.parametrize(("seconds", "state"), [(9, "current"), (29, "lagging")])
+def test_a_new_leader_lags_only_if_its_polls_have_shown_it(node: Node, seconds, state) -> None:
+    follower = Node("n2", node.bucket)
+    follower.journal, follower.term = node.journal, None
+    node.write(5)
+    node.pass_time(2)
+    node.write(1)
+    follower.applied = node.applied
+    follower.pass_time(seconds)
+    follower.term, follower.held = 2, []
+    follower.advance()
+    assert follower.archive.status().state == state
+
+
 def test_a_new_leader_knows_how_long_the_store_has_been_unavailable(node: Node) -> None:
     node.term = None
     node.write(5)
