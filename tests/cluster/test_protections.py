@@ -127,7 +127,7 @@ def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
     restored = raftkv(*restore, f"--base-port={port}")
     _, _, advice = restored.stdout.partition("Start it with: raftkv up")
     assert "--encrypt-data-dir" in advice
-    assert raftkv("up", "-d", *advice.replace("URL", "new-store").split()).returncode == 0
+    assert raftkv("up", "-d", *advice.split()).returncode == 0
     raftkv("down", "--data-dir=restored")
 
     reason = up(code=1)
@@ -144,3 +144,24 @@ def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
     shutil.rmtree(tmp_path / "raftkv-data/n1")
     assert "has a backup of cluster" in up(code=1)
     up("--no-snapshots")
+
+
+def test_up_prints_a_working_command_if_a_restored_cluster_lacks_its_store(tmp_path):
+    def raftkv(*arguments):
+        command = [sys.executable, "-m", "raftkv", *arguments]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_S)
+
+    port = find_base_port(1)
+    up, endpoints = ("up", "-d", "--nodes=1", f"--base-port={port}"), f"--endpoints=http://127.0.0.1:{port}"
+    try:
+        assert raftkv(*up, "--snapshots=store").returncode == 0
+        raftkv("put", "planet", "earth", endpoints)
+        raftkv("down")
+        refused = raftkv(*up, "--data-dir=restored", "--restore-from=store")
+        assert refused.returncode == 1
+        assert raftkv(*refused.stderr.partition("run: raftkv ")[2].split(), "-d").returncode == 0
+        assert raftkv("get", "planet", endpoints).stdout.strip() == "earth"
+        assert (tmp_path / "store").as_uri() in raftkv("backup", "create", endpoints).stdout
+    finally:
+        raftkv("down")
+        raftkv("down", "--data-dir=restored")

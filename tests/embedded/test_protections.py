@@ -359,7 +359,8 @@ def test_a_local_cluster_needs_a_store_unless_it_comes_from_a_download(site, sou
         raftkv("backup", "create", "download", f"--endpoints={node.url}")
     restore = partial(raftkv, "backup", "restore", f"--from={source}", "--no-strict")
     advice = restore("--data-dir=local", "--nodes=1").splitlines()[-1]
-    assert advice.endswith("--snapshots URL -- --mirror URL" if needs_store else "--data-dir local")
+    ending = f"--snapshots {site.url('store')} -- --mirror URL" if needs_store else "--data-dir local"
+    assert advice.endswith(ending)
     assert read_salvaged(site.root / "local/n1").recovered.source.has_backups == needs_store
     restore("--data-dir=production", "--only=n1", MEMBER)
     assert "set --snapshots none" in site.refusal("production")

@@ -279,14 +279,20 @@ def _restore_local_cluster(options: _Options) -> None:
         store_url, restored = _restore_into(options, layout.node_dirs(), layout.members())
         if store_url or options.snapshots or options.copy:  # Otherwise any saved store still applies.
             save_backups(data_dir, BackupSettings.of(store_url, backup_key_file()) if store_url else None)
+    source = "" if store_url else options.url  # Otherwise `raftkv up` finds the saved store.
+    click.echo(f"Start it with: {up_command(data_dir, restored, source, backup_key_file())}")
+
+
+def up_command(data_dir: Path, restored: Restored, source: str, key_file: Path | None) -> str:
+    """Returns the command that starts a restored local cluster, whose backups continue in `source`."""
     words = ["raftkv", "up", "--data-dir", str(data_dir)]
-    if restored.membership.has_backups and not store_url:  # Otherwise `raftkv up` finds the saved one.
-        words += ["--snapshots", "URL"]
-    if key_file := backup_key_file():
+    if restored.membership.has_backups and source:
+        words += ["--snapshots", source]
+    if key_file:
         words += ["--backup-key-file", str(key_file)]
     if serve_flags := _other_protections(restored):
         words += ["--", *serve_flags]
-    click.echo(f"Start it with: {shlex.join(words)}")
+    return shlex.join(words)
 
 
 def _restore_into(

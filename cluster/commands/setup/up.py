@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -63,6 +63,9 @@ from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_cr
 from raftkv.restore.locations import new_store_url
 from raftkv.system.etcd_directory import reject_etcd_directory
 from raftkv.system.text_files import name_of
+
+if TYPE_CHECKING:
+    from raftkv.node.restore import Restored
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,12 +336,22 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
     if options.restore_from is None:
         return backups
     store = backups.url or own_store(data_dir).as_uri()
-    _restore(options, settings.layout(data_dir), options.restore_from, backups.key_file, store)
-    if backups.url is None and not options.overrides_store and has_offloaded_values(data_dir):
+    restored = _restore(options, settings.layout(data_dir), options.restore_from, backups.key_file, store)
+    if backups.url is not None or options.overrides_store:
+        return backups
+    if has_offloaded_values(data_dir):
         # The restore has created the default store, so this run needs it, and later runs its key.
         to_save = BackupSettings.of(store, backups.key_file)
         backups = replace(backups, url=store, to_save=to_save, have_ended=False)
         save_backups(data_dir, backups.to_save)
+    elif restored.membership.has_backups and not backups.have_ended:
+        from cluster.commands.backups.restore import up_command  # slow to import
+
+        command = up_command(data_dir, restored, options.restore_from, backups.key_file)
+        raise click.ClickException(
+            "the cluster is restored, and needs a backup store as the original had, or --snapshots none. To "
+            f"continue in the same store, run: {command}"
+        )
     return backups
 
 
@@ -474,7 +487,7 @@ def _renew_certificates(directory: Path) -> None:
         report(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
 
 
-def _restore(options: _UpOptions, layout: Layout, url: str, key_file: Path | None, store: str) -> None:
+def _restore(options: _UpOptions, layout: Layout, url: str, key_file: Path | None, store: str) -> Restored:
     """Fills the nodes' directories from the backup at `url`. Offloaded values are copied from there to
     `store`."""
     # Imported here, because most runs restore nothing.
@@ -498,4 +511,4 @@ def _restore(options: _UpOptions, layout: Layout, url: str, key_file: Path | Non
             is_local=True,
             loss=loss_policy(options.accept_loss),
         )
-        restore_from(url, Target(cluster=options.cluster), new, bar.report, bar.show)
+        return restore_from(url, Target(cluster=options.cluster), new, bar.report, bar.show)[1]
