@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
-from raftkv.client.claims import job_key
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Size
 from raftkv.kv import record
@@ -156,9 +155,7 @@ class RevertPlan:
         if self.only_missing and difference.old is not None:
             if difference.new is not None:
                 self.skip(difference.key, "it exists with different content")
-        elif any(item is not None and item.lease for item in difference) and not (
-            difference.new is None and is_delay(difference.old)  # It would hold back any job with its ID.
-        ):
+        elif any(item is not None and item.lease for item in difference):
             self.leased_keys.append(difference.key)
         else:
             self.include(difference)
@@ -184,7 +181,7 @@ class RevertPlan:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.
 
         A lease that was created for a key's TTL is removed together with its last key. So keys always leave
-        a lease only after the puts that need it. And a delay ends only after its job is replaced.
+        a lease only after the puts that need it.
         """
         phases, renames = Phases([], [], [], []), dict(self.renames)
         unlinked, destinations = {write.key: write for write in self.writes}, set(renames.values())
@@ -193,9 +190,7 @@ class RevertPlan:
                 phases.linked.append(linked)
         phases.linked.sort(key=lambda writes: sum(write.growth.bytes for write in writes))
         for write in unlinked.values():
-            ends_delay = bool(write.detached_lease and job_key(key_text(write.key)))
-            is_last = ends_delay or (deleting_last and write.is_deletion)
-            if is_last or write.detached_lease in self.attached_leases:
+            if write.detached_lease in self.attached_leases or (deleting_last and write.is_deletion):
                 phases.last.append(write)
             else:
                 (phases.growing if write.growth.needs_space else phases.first).append(write)
@@ -209,13 +204,6 @@ class Phases(NamedTuple):
     linked: list[list[Write]]  # In each list, a write removes the value that the one before has restored.
     growing: list[Write]
     last: list[Write]
-
-
-def is_delay(item: Item | None) -> bool:
-    """Like `claims.is_delay`, for an item whose value may be only a digest."""
-    if item is None or not item.lease or job_key(key := key_text(item.key), "taken") != key:
-        return False
-    return _digest(item) == hashlib.sha256(b"backoff").digest()
 
 
 def _take_chain(renames: dict[Key, Key], key: Key) -> Iterator[Key]:

@@ -1,4 +1,4 @@
-"""An undo writes a job and its delay together, or neither. A revert to a revision always restores the job."""
+"""A revert restores a job without its delay, unless an undo knows that the delay had not ended."""
 
 from __future__ import annotations
 
@@ -62,13 +62,20 @@ def test_a_revert_restores_a_job_whose_delay_has_ended(client) -> None:
     assert jobs(client, "q") == [(b"later", "ready")]
 
 
-def test_a_revert_removes_the_delay_of_a_later_job_with_the_same_id(client) -> None:
-    client.queue("q").put("first")
-    before = client.revision()
-    client.delete_prefix("q/")
+def test_an_undo_restores_a_job_whose_delay_had_ended_before_it_was_moved(client) -> None:
     client.queue("q").put("later", delay_s=DELAY_S)
-    assert run_text("kv", "revert", "--to-revision", str(before), "--prefix=q/", "--yes").returncode == 0
-    assert jobs(client, "q") == [(b"first", "ready")]
+    client.delete(f"q/taken/{1:012}")
+    first = client.revision()
+    client.move(f"q/jobs/{1:012}", "q/elsewhere")
+    undone = run_text("kv", "revert", "--undo", f"{first}-{client.revision()}", "--prefix=q/", "--yes")
+    assert (undone.returncode, jobs(client, "q")) == (0, [(b"later", "ready")])
+
+
+def test_the_undo_of_a_revert_restores_a_delayed_job(client) -> None:
+    before = client.revision()
+    client.queue("q").put("later", delay_s=DELAY_S)
+    undo = undo_of("revert", "--to-revision", str(before), "--prefix=q/", "--yes")
+    assert (run_text(*undo, "--yes").returncode, jobs(client, "q")) == (0, [(b"later", "delayed")])
 
 
 def test_the_undo_of_a_copy_removes_its_delay(client) -> None:
@@ -83,11 +90,3 @@ def test_the_undo_of_an_import_removes_its_delay(client) -> None:
     export("ndjson")
     assert run_text(*undo_of("import", "in", "--prefix=copy/"), "--yes").returncode == 0
     assert list(client.list("copy/")) == []
-
-
-def test_an_undo_keeps_the_delay_of_a_job_that_it_leaves_alone(client) -> None:
-    client.queue("app").put("later", delay_s=DELAY_S)
-    undo = undo_of("cp", "--prefix", "app/", "copy/")
-    client.put(f"copy/jobs/{1:012}", "edited")
-    assert run_text(*undo, "--yes").returncode == 0
-    assert jobs(client, "copy") == [(b"edited", "delayed")]
