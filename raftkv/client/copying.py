@@ -214,7 +214,7 @@ class _Copy:
                 if not step.add(pair, operations_max, self._limits["body_bytes_max"]):
                     return None
         # A job's attempts sort before it, so only a second pass can skip them with it.
-        return None if any(job_key(pair.source.key) in self._counts.skipped for pair in step.pairs) else step
+        return None if any(self._counts.is_of_skipped_job(pair.source.key) for pair in step.pairs) else step
 
     async def _run_in_steps(
         self, headroom: Headroom, dry_run: bool, on_progress: Callable[[int, int], None]
@@ -341,7 +341,9 @@ class _Copy:
         source, counts = pair.source, self._counts
         counts.has_delays |= _is_delay(source)
         omits_claim = self._prefix and not self._moves and self._is_claim(source)
-        is_skipped = bool(counts.skipped) and job_key(source.key) in counts.skipped
+        if source.key.endswith("/last"):
+            counts.queues.add(source.key.removesuffix("/last"))
+        is_skipped = counts.is_of_skipped_job(source.key)
         if omits_claim or is_skipped or (self._existing == "skip" and pair.existing and not pair.is_copied):
             counts.skipped.add(source.key)
         elif pair.is_copied and not self._moves:
@@ -380,7 +382,8 @@ class _Copy:
         """Returns the number of keys written. A TaskGroup would wrap errors in an ExceptionGroup."""
         passes = [_is_delay, self._follows_delays] if self._counts.has_delays else [self._follows_delays]
         done, counts = 0, _Counts(is_writing=True)
-        counts.skipped = self._counts.skipped  # A skipped job's other keys may come before it.
+        # A skipped job's other keys may come before it.
+        counts.skipped, counts.queues = self._counts.skipped, self._counts.queues
         on_progress(done)
         in_flight: deque[asyncio.Task[int]] = deque()
 
@@ -501,7 +504,11 @@ class _Counts:
         self.has_delays = False
         self.unchanged = 0
         self.skipped: set[str] = set()
+        self.queues: set[str] = set()  # Keys that only look like jobs have no counter beside them.
         self.conflicts: list[str] = []
+
+    def is_of_skipped_job(self, key: str) -> bool:
+        return bool(self.skipped) and job_key(key) in self.skipped and key.rsplit("/", 2)[0] in self.queues
 
 
 class _Destinations:

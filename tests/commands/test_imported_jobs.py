@@ -59,6 +59,13 @@ def test_a_copy_skips_every_key_of_a_skipped_job(client, others) -> None:
     assert found == [(b"own", 0), *[(b"copied", 9)] * others]
 
 
+def test_a_copy_skips_no_key_that_only_looks_like_a_skipped_jobs(client) -> None:
+    for key in ("from/jobs", "from/errors", "copy/jobs"):
+        client.put(f"{key}/1736352000001", key)
+    assert run_text("kv", "cp", "--prefix", "from/", "copy/", "--skip-existing").returncode == 0
+    assert [item.value for item in client.list("copy/")] == [b"from/errors", b"copy/jobs"]
+
+
 @pytest.mark.parametrize("options", [[], ["--dry-run"]])
 @pytest.mark.parametrize("format", ["yaml", "dir"])
 def test_a_complete_import_writes_nothing_if_an_id_is_in_use(client, format, options) -> None:
