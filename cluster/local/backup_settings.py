@@ -101,6 +101,10 @@ def choose_backups(
     return chosen if has_key else chosen._replace(key_file=known.key_file)
 
 
+def has_saved_store(data_dir: Path) -> bool:
+    return _load(data_dir, ignores_damage=True).current is not None
+
+
 def have_backups_ended(data_dir: Path) -> bool:
     """Whether an earlier run has ended the cluster's backups with `--no-snapshots`."""
     return _load(data_dir, ignores_damage=True).have_ended

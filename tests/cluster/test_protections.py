@@ -162,6 +162,11 @@ def test_up_prints_a_working_command_if_a_restored_cluster_lacks_its_store(tmp_p
         assert raftkv(*refused.stderr.partition("run: raftkv ")[2].split(), "-d").returncode == 0
         assert raftkv("get", "planet", endpoints).stdout.strip() == "earth"
         assert (tmp_path / "store").as_uri() in raftkv("backup", "create", endpoints).stdout
+        raftkv("down", "--data-dir=restored")
+        shutil.copytree(tmp_path / "store", tmp_path / "replica")
+        shutil.rmtree(tmp_path / "restored/n1")
+        again = raftkv("backup", "restore", "--from=replica", "--data-dir=restored")
+        assert again.stdout.endswith("Start it with: raftkv up --data-dir restored\n"), again
     finally:
         raftkv("down")
         raftkv("down", "--data-dir=restored")

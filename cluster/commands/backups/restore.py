@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -36,7 +36,7 @@ from cluster.commands.backups.store_options import (
 from cluster.commands.members.member_option import member_option, members_from_environment
 from cluster.commands.progress import ProgressBar
 from cluster.commands.wording import findings_only_option, instruct, warn
-from cluster.local.backup_settings import BackupSettings, save_backups
+from cluster.local.backup_settings import BackupSettings, has_saved_store, save_backups
 from cluster.local.data_directory import (
     NODES_MAX,
     locked,
@@ -279,18 +279,20 @@ def _restore_local_cluster(options: _Options) -> None:
         store_url, restored = _restore_into(options, layout.node_dirs(), layout.members())
         if store_url or options.snapshots or options.copy:  # Otherwise any saved store still applies.
             save_backups(data_dir, BackupSettings.of(store_url, backup_key_file()) if store_url else None)
-    source = "" if store_url else options.url  # Otherwise `raftkv up` finds the saved store.
+    source = "" if has_saved_store(data_dir) else options.url
     click.echo(f"Start it with: {up_command(data_dir, restored, source, backup_key_file())}")
 
 
-def up_command(data_dir: Path, restored: Restored, source: str, key_file: Path | None) -> str:
+def up_command(
+    data_dir: Path, restored: Restored, source: str, key_file: Path | None, serve_flags: Sequence[str] = ()
+) -> str:
     """Returns the command that starts a restored local cluster, whose backups continue in `source`."""
     words = ["raftkv", "up", "--data-dir", str(data_dir)]
     if restored.membership.has_backups and source:
         words += ["--snapshots", source]
     if key_file:
         words += ["--backup-key-file", str(key_file)]
-    if serve_flags := _other_protections(restored):
+    if serve_flags := serve_flags or _other_protections(restored):
         words += ["--", *serve_flags]
     return shlex.join(words)
 

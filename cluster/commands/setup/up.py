@@ -347,7 +347,9 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
     elif restored.membership.has_backups and not backups.have_ended:
         from cluster.commands.backups.restore import up_command  # slow to import
 
-        command = up_command(data_dir, restored, options.restore_from, backups.key_file)
+        command = up_command(
+            data_dir, restored, options.restore_from, backups.key_file, options.serve_arguments
+        )
         raise click.ClickException(
             "the cluster is restored, and needs a backup store as the original had, or --snapshots none. To "
             f"continue in the same store, run: {command}"
