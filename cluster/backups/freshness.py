@@ -23,6 +23,16 @@ class ChosenNode(NamedTuple):
     status: Mapping[str, Any]
 
 
+def formed_status(client: SyncClient) -> Mapping[str, Any]:
+    """Returns the status of a node that knows its cluster and backup store, if any endpoint does."""
+    status = client.status()
+    for url in client.endpoints if status.get("cluster_id") == "" else ():
+        with suppress(ClientError):
+            if (found := client.status(url, timeout_s=NODE_S))["cluster_id"]:
+                return found
+    return status
+
+
 def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
     """Returns an up-to-date member, or else the one that has applied the most. `status` is the client's last
     response. Copying from a node without a quorum must stay possible, because it may be the only survivor."""

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import click
 from click.core import ParameterSource
 
-from cluster.backups.freshness import NODE_S
+from cluster.backups.freshness import NODE_S, formed_status
 from cluster.commands.backups.store_options import opened_store, store_option
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import exit_on_error
@@ -84,7 +84,7 @@ def _read_status(options: StoreOptions) -> Mapping[str, Any]:
         SyncClient(options.endpoints, timeout_s=options.timeout_s, **client_settings()) as client,
     ):
         try:
-            return client.status()
+            return formed_status(client)
         except ClientError:
             click.echo(
                 f"raftkv: without a running cluster, specify the backup store with {options.flag}", err=True
@@ -100,7 +100,7 @@ def _running_cluster_in(url: str, endpoints: tuple[str, ...], timeout_s: float, 
     """
     try:
         with SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
-            node = client.status()
+            node = formed_status(client)
     except (ClientError, click.UsageError):  # The store is most needed when the cluster is gone.
         return ""
     if not node["cluster_id"]:  # The node is waiting for a cluster.

@@ -13,6 +13,7 @@ from functools import partial
 import click
 
 from cluster.backups.comparison import Difference, RevertPlan, items_of, same_content
+from cluster.backups.freshness import formed_status
 from cluster.commands.backups.cluster_store import StoreOptions, cluster_store_option, locate_store
 from cluster.commands.backups.past import past_state
 from cluster.commands.backups.store_options import is_newest, opened_store, target_options
@@ -97,7 +98,7 @@ def _checks_values(request: BulkChange, source: Objects) -> bool:
     if request.only_missing:
         return False
     with request.client() as client:
-        node = client.status()
+        node = formed_status(client)
     alarms = {alarm["name"] for member in node.get("members", ()) for alarm in member.get("alarms", ())}
     is_own_store = (node.get("archive") or {}).get("store") == source.bucket.url
     return not is_own_store or request.keys.key is not None or "values_lost" in alarms
@@ -141,7 +142,7 @@ async def _is_lost(client: Client, key: Key) -> bool:
 
 def _live_cluster(request: BulkChange) -> str:
     with exit_on_error(), request.client() as client:
-        return str(client.status()["cluster_id"])
+        return str(formed_status(client)["cluster_id"])
 
 
 def _running_copy(request: BulkChange, url: str) -> str:
