@@ -71,6 +71,15 @@ def test_an_undo_restores_a_job_whose_delay_had_ended_before_it_was_moved(client
     assert (undone.returncode, jobs(client, "q")) == (0, [(b"later", "ready")])
 
 
+def test_an_undo_that_removes_a_jobs_copy_restores_the_original(client) -> None:
+    client.queue("q/old").put("later", delay_s=DELAY_S)
+    first = client.revision() + 1
+    run_text("kv", "cp", "--prefix", "q/old/", "q/new/")
+    client.delete_prefix("q/old/")
+    undone = run_text("kv", "revert", "--undo", f"{first}-{client.revision()}", "--prefix=q/", "--yes")
+    assert (undone.returncode, jobs(client, "q/old")) == (0, [(b"later", "ready")])
+
+
 def test_the_undo_of_a_revert_restores_a_delayed_job(client) -> None:
     before = client.revision()
     client.queue("q").put("later", delay_s=DELAY_S)

@@ -81,6 +81,8 @@ async def plan_undo(
 
 def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_missing: bool) -> RevertPlan:
     plan = RevertPlan(prefers_atomic=True)
+    # Any other undo may remove a job's only copy, and so must restore the job, even without its delay.
+    only_restores = all(each.deleted_in for each in written.values())
     for key, each in sorted(written.items()):
         if each.is_restored:
             continue
@@ -88,7 +90,7 @@ def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_mis
             plan.skip(key_bytes(key), f"it was written again in revision {each.later_revision}")
         elif only_missing and each.current is not None:
             plan.skip(key_bytes(key), "it exists")
-        elif _was_deleted_with_delay(key, written):
+        elif only_restores and _was_deleted_with_delay(key, written):
             plan.skip(key_bytes(key), "its delay can't be restored. To run the job now, select only its key")
         elif any(_is_claim(item) and not _is_delay(item) for item in (each.before, each.current)):
             plan.skip(key_bytes(key), "it records the holder of a lock or a job")
