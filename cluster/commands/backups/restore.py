@@ -292,7 +292,7 @@ def up_command(
         words += ["--snapshots", source]
     if key_file:
         words += ["--backup-key-file", str(key_file)]
-    if serve_flags := serve_flags or _other_protections(restored):
+    if serve_flags := [*serve_flags, *_other_protections(restored, " ".join(serve_flags))]:
         words += ["--", *serve_flags]
     return shlex.join(words)
 
@@ -349,6 +349,9 @@ def explain_copy(old: Original, members: tuple[Member, ...]) -> None:
             )
 
 
-def _other_protections(restored: Restored) -> list[str]:
-    flags = ["--mirror", "URL"] if restored.membership.has_mirror else []
-    return [*flags, "--encrypt-data-dir"] if restored.is_encrypted else flags
+def _other_protections(restored: Restored, given: str = "") -> list[str]:
+    """Returns the flags that the nodes need, except those that the user has `given`."""
+    flags = ["--mirror", "URL"] if restored.membership.has_mirror and "--mirror" not in given else []
+    return (
+        [*flags, "--encrypt-data-dir"] if restored.is_encrypted and "encrypt-data-dir" not in given else flags
+    )
