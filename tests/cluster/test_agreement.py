@@ -11,7 +11,6 @@ import pytest
 
 from cluster.local import find_base_port
 from raftkv.backup.reading.recovery import Recovered, Target
-from raftkv.client import SyncClient
 from raftkv.errors import READMIT
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
@@ -55,9 +54,9 @@ def status_of(url: str, body: object = None) -> int:
             return error.code
 
 
-def assert_serves_nothing(url: str) -> None:
-    with SyncClient(url) as client:
-        reads = (*READS, (f"/v1/snapshots/{client.snapshots(url)[-1]['id']}/chunks/0", None))
+def assert_serves_nothing(url: str, directory: Path) -> None:
+    snapshot = max((directory / "snapshots").glob("*.manifest")).stem
+    reads = (*READS, ("/v1/snapshots", None), (f"/v1/snapshots/{snapshot}/chunks/0", None))
     assert [(path, code) for path, body in reads if (code := status_of(url + path, body)) != 503] == []
 
 
@@ -89,7 +88,7 @@ def test_a_contradicted_member_serves_nothing_until_it_is_replaced(tmp_path: Pat
             assert b"error" in etcd_watch.read()
 
         wait_until(lambda: READMIT in operator.alarms("n2").get("state_diverged", ""))
-        assert_serves_nothing(url)
+        assert_serves_nothing(url, cluster.node_dir("n2"))
         assert b'raftkv_not_ready{reason="state_diverged"} 1' in cluster.get("n2", "/metrics")[1]
         cluster.wait_ready(["n1", "n3"])
         assert cluster.leader() != "n2"
@@ -106,7 +105,7 @@ def test_a_contradicted_member_serves_nothing_until_it_is_replaced(tmp_path: Pat
         cluster.kill_all()
         cluster.start("n2")
         operator.sees("state_diverged", READMIT, node="n2")
-        assert_serves_nothing(url)
+        assert_serves_nothing(url, cluster.node_dir("n2"))
 
         cluster.stop("n2")
         cluster.start("n1")
