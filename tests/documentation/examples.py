@@ -20,7 +20,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import select
+import selectors
 import shlex
 import shutil
 import signal
@@ -234,7 +234,9 @@ class Shell:
         output = b""
         end = re.compile(rf"\n{self._marker} \d+\n$".encode())
         while not end.search(output):
-            ready, _, _ = select.select([self._process.stdout], [], [], max(0, deadline - time.monotonic()))
+            with selectors.DefaultSelector() as selector:  # select() fails from descriptor 1024 on.
+                selector.register(self._process.stdout, selectors.EVENT_READ)
+                ready = selector.select(max(0, deadline - time.monotonic()))
             chunk = os.read(self._process.stdout.fileno(), 1 << 16) if ready else b""
             if not chunk:
                 reason = "the shell ended" if ready else "it did not end in time"
