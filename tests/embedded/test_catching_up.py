@@ -107,3 +107,15 @@ def test_a_joining_node_gives_no_access_to_backups_before_it_knows_the_tokens(
             replay.name = ""
         wait_until(lambda: status_of(node, f"{path}/chunks/0") != 503)
         assert status_of(node, f"{path}/chunks/0") == (401 if has_token else 200)
+
+
+def test_a_restart_without_a_leader_remembers_a_token_that_was_the_last_write(tmp_path):
+    first, second = (each | {"data_dir": tmp_path / each["name"]} for each in members(2))
+    with Node(**first, auth="off") as one, Node(**second, auth="off") as other:
+        other.ready.result(HANG_S)
+        one.client.put("secret", "value")
+        one.client.create_token("reader", [("read", "")])
+        assert other.client.get("secret").value == b"value"  # So it has applied the token.
+    with Node(**second) as node:
+        wait_until(lambda: 503 not in stale_reads(node))
+        assert stale_reads(node) == {400, 401}
