@@ -15,8 +15,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
+from raftkv.client.claims import job_key
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Size
+from raftkv.client.queue_protocol import BACKING_OFF
 from raftkv.kv import record
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
@@ -72,6 +74,13 @@ def same_content(one: Item, other: Item) -> bool:
     if one.reference is None and other.reference is None:
         return one.value == other.value
     return _digest(one) == _digest(other)
+
+
+def is_delay(item: Item | None) -> bool:
+    """Whether the item delays a job. Its value may be only a digest."""
+    if item is None or not item.lease or job_key(key := key_text(item.key), "taken") != key:
+        return False
+    return same_content(item, replace(item, value=BACKING_OFF, reference=None))
 
 
 def _digest(item: Item) -> bytes:
@@ -139,6 +148,7 @@ class RevertPlan:
     skipped: list[tuple[Key, str]] = field(default_factory=list)  # Each key comes with the reason.
     leased_keys: list[Key] = field(default_factory=list)  # These are skipped too, but counted separately.
     attached_leases: set[int] = field(default_factory=set)  # The puts need these leases.
+    delays: set[str] = field(default_factory=set)  # the delays of jobs that differ between the two states
     renames: dict[Key, Key] = field(default_factory=dict)  # Maps the source of a rename to its destination.
 
     @property
@@ -152,6 +162,7 @@ class RevertPlan:
 
     def consider(self, difference: Difference) -> bool:
         """Includes the difference unless it must be skipped, and returns whether it was included."""
+        self.note_delay(difference)
         if self.only_missing and difference.old is not None:
             if difference.new is not None:
                 self.skip(difference.key, "it exists with different content")
@@ -176,6 +187,17 @@ class RevertPlan:
 
     def skip(self, key: Key, reason: str) -> None:
         self.skipped.append((key, reason))
+
+    def note_delay(self, difference: Difference) -> None:
+        if any(map(is_delay, difference)):
+            self.delays.add(key_text(difference.key))
+
+    def mistimed_jobs(self) -> list[str]:
+        """Returns the jobs that would be restored without their delay, or under that of another job. The
+        history doesn't say when a delay would have ended. A job with attempts has been due before."""
+        puts = {key_text(write.key) for write in self.writes if self.delays and not write.is_deletion}
+        left = self.delays.difference(key_text(write.key) for write in self.writes if self.delays)
+        return sorted(puts.intersection(job_key(key) for key in left if job_key(key, "attempts") not in puts))
 
     def phases(self, *, deleting_last: bool) -> Phases:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.

@@ -47,6 +47,16 @@ def test_a_lost_value_is_restored(client, tmp_path, lost_part: int) -> None:
     assert (client.get("lost").value == VALUE, client.get("intact").revision) == (True, intact)
 
 
+def test_a_job_is_restored_without_its_delay_only_with_force(client, tmp_path) -> None:
+    client.queue("q").put("later", delay_s=3600)
+    revert = save(client, tmp_path / "saved")
+    client.delete_prefix("q/")
+
+    assert (run_text(*revert).returncode, list(client.list("q/"))) == (2, [])
+    assert run_text(*revert, "--force").returncode == 0
+    assert [job.state for job in client.queue("q").jobs()] == ["ready"]
+
+
 def test_an_undo_from_the_own_store_reads_only_a_named_large_value(client, tmp_path, monkeypatch) -> None:
     client.put("large", VALUE[:5000])
     assert run_text("backup", "create").returncode == 0

@@ -1,4 +1,4 @@
-"""A revert restores a job without its delay, unless an undo knows that the delay had not ended."""
+"""A revert restores a job with its own delay, or needs --force."""
 
 from __future__ import annotations
 
@@ -23,17 +23,50 @@ def undo_of(*arguments: str) -> list[str]:
     return shlex.split(json.loads(run_text("kv", *arguments, "-o", "json").stdout)["undo"])[1:]
 
 
-def test_an_undo_restores_a_job_without_its_delay_only_if_it_is_selected_alone(client) -> None:
+def needs_force(client, *arguments: str) -> None:
+    revision = client.revision()
+    for flag in ("--yes", "--dry-run"):
+        rejected = run_text(*arguments, flag)
+        assert (rejected.returncode, client.revision()) == (2, revision)
+        assert "the delay of 1 job" in rejected.stderr
+    assert run_text(*arguments, "--yes", "--force").returncode == 0
+
+
+@pytest.mark.parametrize("how", ["--undo", "--to-revision", "--only-missing --to-revision"])
+def test_a_job_is_not_restored_without_its_delay(client, how) -> None:
     client.queue("q").put("now")
     client.queue("q").put("later", delay_s=DELAY_S)
+    before = client.revision()
     client.delete_prefix("q/")
-    revert = ["kv", "revert", "--undo", str(client.revision()), "--yes"]
-    done = run_text(*revert, "--prefix=q/")
-    assert (done.returncode, jobs(client, "q")) == (0, [(b"now", "ready")])
-    assert f"q/jobs/{2:012}: left alone" in done.stderr
-    assert "2 created" in done.stderr
-    assert run_text(*revert, f"q/jobs/{2:012}").returncode == 0
+    needs_force(client, "kv", "revert", *how.split(), str(before + (how == "--undo")), "--prefix=q/")
     assert jobs(client, "q") == [(b"now", "ready"), (b"later", "ready")]
+
+
+def test_a_job_is_not_restored_under_the_delay_of_another(client) -> None:
+    client.queue("q").put("now")
+    before = client.revision()
+    client.delete_prefix("q/")
+    client.queue("q").put("later", delay_s=DELAY_S)
+    needs_force(client, "kv", "revert", "--to-revision", str(before), "--prefix=q/")
+    assert jobs(client, "q") == [(b"now", "delayed")]
+
+
+def test_a_job_that_a_worker_held_is_restored(client) -> None:
+    client.queue("q").put("running")
+    client.put(f"q/taken/{1:012}", "worker", ttl_s=DELAY_S)
+    before = client.revision()
+    client.delete_prefix("q/")
+    assert run_text("kv", "revert", "--to-revision", str(before), "--prefix=q/", "--yes").returncode == 0
+    assert jobs(client, "q") == [(b"running", "ready")]
+
+
+def test_a_delay_that_has_ended_does_not_stop_the_revert_of_other_keys(client) -> None:
+    client.queue("q").put("later", delay_s=DELAY_S)
+    before = client.revision()
+    client.delete(f"q/taken/{1:012}")
+    client.queue("q").put("newer", delay_s=DELAY_S)
+    assert run_text("kv", "revert", "--to-revision", str(before), "--prefix=q/", "--yes").returncode == 0
+    assert jobs(client, "q") == [(b"later", "ready")]
 
 
 @pytest.mark.parametrize("option", ["--undo", "--to-revision"])
@@ -53,31 +86,22 @@ def test_an_undo_restores_a_job_that_waited_for_a_retry(client) -> None:
     assert jobs(client, "q") == [(b"failed", "ready")]
 
 
-def test_a_revert_restores_a_job_whose_delay_has_ended(client) -> None:
+def test_a_forced_revert_keeps_the_only_copy_of_a_job(client) -> None:
     client.queue("q").put("later", delay_s=DELAY_S)
     before = client.revision()
     client.delete(f"q/taken/{1:012}")
     client.move(f"q/jobs/{1:012}", f"q/dead/{1:012}")
-    assert run_text("kv", "revert", "--to-revision", str(before), "--prefix=q/", "--yes").returncode == 0
+    needs_force(client, "kv", "revert", "--to-revision", str(before), "--prefix=q/")
     assert jobs(client, "q") == [(b"later", "ready")]
 
 
-def test_an_undo_restores_a_job_whose_delay_had_ended_before_it_was_moved(client) -> None:
-    client.queue("q").put("later", delay_s=DELAY_S)
-    client.delete(f"q/taken/{1:012}")
-    first = client.revision()
-    client.move(f"q/jobs/{1:012}", "q/elsewhere")
-    undone = run_text("kv", "revert", "--undo", f"{first}-{client.revision()}", "--prefix=q/", "--yes")
-    assert (undone.returncode, jobs(client, "q")) == (0, [(b"later", "ready")])
-
-
-def test_an_undo_that_removes_a_jobs_copy_restores_the_original(client) -> None:
+def test_a_forced_undo_that_removes_a_jobs_copy_restores_the_original(client) -> None:
     client.queue("q/old").put("later", delay_s=DELAY_S)
     first = client.revision() + 1
     run_text("kv", "cp", "--prefix", "q/old/", "q/new/")
     client.delete_prefix("q/old/")
-    undone = run_text("kv", "revert", "--undo", f"{first}-{client.revision()}", "--prefix=q/", "--yes")
-    assert (undone.returncode, jobs(client, "q/old")) == (0, [(b"later", "ready")])
+    needs_force(client, "kv", "revert", "--undo", f"{first}-{client.revision()}", "--prefix=q/")
+    assert jobs(client, "q/old") == [(b"later", "ready")]
 
 
 def test_the_undo_of_a_revert_restores_a_delayed_job(client) -> None:

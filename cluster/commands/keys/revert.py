@@ -77,17 +77,10 @@ writes."""
     help="With --undo, the keys or prefixes that `mv` was given. Nothing is changed if a moved value cannot "
     "return to its source.",
 )
-@click.option(
-    "--force",
-    is_flag=True,
-    help="With --moved, discard the values that cannot return to their source.",
-)
 @yes_option
 @output_option
 @connection_options
-def revert(
-    request: BulkChange, revision: int | None, undo: Revisions | None, moves: Moves, force: bool
-) -> None:
+def revert(request: BulkChange, revision: int | None, undo: Revisions | None, moves: Moves) -> None:
     """Revert keys to an earlier revision to undo a deletion or other changes.
 
     --undo reverses specific revisions, and skips keys that have been written since. `cp`, `mv`,
@@ -109,7 +102,7 @@ def revert(
         click.echo("raftkv: KEY must match exactly. To revert multiple keys, use --prefix PREFIX", err=True)
     with exit_on_error(), request.client() as client, tempfile.TemporaryFile() as file:
         if undo is not None:
-            _undo(request, undo, moves, _History(client, file, undo.first - 1), force=force)
+            _undo(request, undo, moves, _History(client, file, undo.first - 1))
         elif revision is not None:
             _revert_to(request, revision, _History(client, file, revision))
         else:
@@ -118,10 +111,10 @@ def revert(
             raise click.UsageError(f"pass --to-revision or --undo. {text}")
 
 
-def _undo(request: BulkChange, revisions: Revisions, moves: Moves, history: _History, *, force: bool) -> None:
+def _undo(request: BulkChange, revisions: Revisions, moves: Moves, history: _History) -> None:
     selections, only_missing = request.selections, request.only_missing
     # A possible move is part of the question. With --yes, the keys are reverted as they are selected.
-    warns = not (moves or force) and (request.dry_run or not request.yes)
+    warns = not (moves or request.force) and (request.dry_run or not request.yes)
     try:
         planning = plan_undo(
             request.connect,
@@ -130,7 +123,7 @@ def _undo(request: BulkChange, revisions: Revisions, moves: Moves, history: _His
             moves,
             history.save,
             only_missing=only_missing,
-            force=force,
+            force=request.force,
             warns=warns,
         )
         plan = asyncio.run(planning)

@@ -28,6 +28,7 @@ from raftkv.client.encoding import key_text
 from raftkv.errors import ValueLost, without_credentials
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
+from raftkv.system.phrases import counted
 
 SKIPPED_KEYS_MAX: Final = 100  # Only a dry run lists more.
 # A placeholder for a current value that is lost. Its empty digest matches no real value, so the key is always
@@ -53,6 +54,7 @@ class BulkChange:
     output: str
     endpoints: tuple[str, ...]
     timeout_s: float
+    force: bool = False
 
     @property
     def keys(self) -> Keys:
@@ -77,6 +79,12 @@ class BulkChange:
         with UndoReport(self.endpoints, self.selections, moves=moves).shown_at_end() as undo:
             outcome = Outcome(undo)
             self.preview(plan, values)
+            if not self.force and (jobs := plan.mistimed_jobs()):
+                raise click.UsageError(
+                    f"nothing was changed, because the delay of {counted(len(jobs), 'job')} can't be "
+                    f"reverted, such as that of {jobs[0]!r}. Select other keys, or pass --force if such jobs "
+                    "may run at another time, usually immediately"
+                )
             if self.confirm(plan, values):
                 asyncio.run(write_plan(self.connect, plan, values, outcome))
             left_alone = outcome.skipped + len(plan.skipped)
@@ -122,6 +130,12 @@ def revert_options(command: Callable[..., None], *, has_undo: bool = False) -> C
     )
     @click.option(
         "--dry-run", is_flag=True, help="Preview the changes and check capacity without writing anything."
+    )
+    @click.option(
+        "--force",
+        is_flag=True,
+        help="Restore delayed jobs without their delays."
+        + " With --moved, also discard the values that cannot return to their source." * has_undo,
     )
     @wraps(command)
     def run(

@@ -12,18 +12,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import click
 
-from cluster.backups.comparison import Difference, RevertPlan, from_client_item, same_content, with_digest
+from cluster.backups.comparison import (
+    Difference,
+    RevertPlan,
+    from_client_item,
+    is_delay,
+    same_content,
+    with_digest,
+)
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import Moves, Revisions
 from cluster.commands.progress import ProgressCounter
 from cluster.commands.wording import warn
 from raftkv.client import BadRequest, Change, Client, NotFound
-from raftkv.client.claims import is_claim, is_job_key, job_key
+from raftkv.client.claims import is_claim
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.reads import item_or_none
 from raftkv.client.transport.requests import requests_of
@@ -40,7 +47,7 @@ class _WrittenKey:
 
     before: Item | None
     current: Item | None = None
-    deleted_in: int = 0  # the last of the revisions, if it deleted the key
+    was_deleted: bool = False  # The last of the revisions deleted the key.
     later_revision: int = 0  # The latest write that is not being undone, if any.
 
     @property
@@ -73,7 +80,7 @@ async def plan_undo(
         await _link_moves(client, plan, written, moves, force=force)
     if not written:
         click.echo("raftkv: none of the selected keys was written in these revisions", err=True)
-    skips_deletion = any(written[key_text(key)].deleted_in for key, _ in plan.skipped)
+    skips_deletion = any(written[key_text(key)].was_deleted for key, _ in plan.skipped)
     if warns and skips_deletion and any(write.revision for write in plan.writes):
         warn("a deleted key is left alone. If it was the source of a move, this discards the moved value")
     return plan
@@ -81,18 +88,15 @@ async def plan_undo(
 
 def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_missing: bool) -> RevertPlan:
     plan = RevertPlan(prefers_atomic=True)
-    # Any other undo may remove a job's only copy, and so must restore the job, even without its delay.
-    only_restores = all(each.deleted_in for each in written.values())
     for key, each in sorted(written.items()):
         if each.is_restored:
             continue
+        plan.note_delay(Difference(each.current, each.before))
         if each.later_revision:
             plan.skip(key_bytes(key), f"it was written again in revision {each.later_revision}")
         elif only_missing and each.current is not None:
             plan.skip(key_bytes(key), "it exists")
-        elif only_restores and _was_deleted_with_delay(key, written):
-            plan.skip(key_bytes(key), "its delay can't be restored. To run the job now, select only its key")
-        elif any(_is_claim(item) and not _is_delay(item) for item in (each.before, each.current)):
+        elif any(_is_claim(item) and not is_delay(item) for item in (each.before, each.current)):
             plan.skip(key_bytes(key), "it records the holder of a lock or a job")
         elif each.before is not None and each.before.lease in expired_leases:
             plan.skip(
@@ -160,7 +164,7 @@ async def _written_keys(
             if each := written.get(change.key):
                 each.current = None if change.item is None else with_digest(from_client_item(change.item))
                 if is_undone:
-                    each.deleted_in = change.revision if change.item is None else 0
+                    each.was_deleted = change.item is None
                 else:
                     each.later_revision = change.revision
     return written
@@ -199,21 +203,6 @@ async def _has_expired(client: Client, lease: int) -> bool:
     except BadRequest:
         pass  # The token may not inspect the lease. The write will report whether it may use it.
     return False
-
-
-def _is_delay(item: Item | None) -> bool:
-    """The item's value may be only a digest."""
-    if item is None or not item.lease or job_key(key := key_text(item.key), "taken") != key:
-        return False
-    return same_content(item, replace(item, value=b"backoff", reference=None))
-
-
-def _was_deleted_with_delay(key: str, written: dict[str, _WrittenKey]) -> bool:
-    """Whether the key is a job that would run early. One with attempts has been due before."""
-    delay = written.get(job_key(key, "taken") or "") if is_job_key(key) else None
-    if delay is None or not _is_delay(delay.before) or job_key(key, "attempts") in written:
-        return False
-    return 0 < delay.deleted_in == written[key].deleted_in
 
 
 def _is_claim(item: Item | None) -> bool:
