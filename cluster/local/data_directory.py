@@ -109,11 +109,11 @@ def resolve_settings(
     tls: bool | None = None,
     auth: bool | None = None,
 ) -> ClusterSettings:
-    """Saves and returns the settings to run with. An argument is None if the user did not give its flag.
+    """Returns the settings to run with. An argument is None if the user did not give its flag.
 
     Until a cluster has formed there, the arguments override the saved settings, and are saved in turn. After
     that, the members have recorded their addresses, so an argument that differs raises UsageError. Only
-    `auth` can change, while the nodes are stopped.
+    `auth` can change, while the nodes are stopped. The caller saves that once they are ready.
     """
     record = data_dir / "up.json"
     saved = _read_settings(record) or DEFAULT_SETTINGS
@@ -126,7 +126,7 @@ def resolve_settings(
         )
         if ports_of(settings.base_port, settings.nodes)[-1] > 65535:
             raise click.UsageError(f"--base-port {settings.base_port} is too high for {settings.nodes} nodes")
-        _save(record, settings._asdict())
+        save_settings(data_dir, settings)
         return settings
     comparisons = (
         (nodes, saved.nodes, f"with --nodes {saved.nodes}"),
@@ -144,9 +144,7 @@ def resolve_settings(
                 f"the cluster in {data_dir} was formed {how}, and `raftkv up` can't change that. For a new "
                 "cluster, pass another --data-dir."
             )
-    if chosen != saved and not nodes_in(data_dir):
-        _save(record, chosen._asdict())
-    elif chosen != saved:
+    if chosen != saved and nodes_in(data_dir):
         raise click.UsageError(
             f"the cluster is running without {'--auth' if auth else '--no-auth'}. Stop it first, with "
             f"`{command_for('down', data_dir)}`."
@@ -154,8 +152,8 @@ def resolve_settings(
     return chosen
 
 
-def _save(path: Path, document: dict[str, object]) -> None:
-    replace_private(path, f"{json.dumps(document)}\n".encode())
+def save_settings(data_dir: Path, settings: ClusterSettings) -> None:
+    replace_private(data_dir / "up.json", f"{json.dumps(settings._asdict())}\n".encode())
 
 
 def has_members(data_dir: Path) -> bool:

@@ -127,6 +127,10 @@ def test_a_local_restore_requires_the_tokens_until_told_otherwise(port):  # noqa
     detach("--data-dir=new", "--auth")
     assert get(f"{url}/v1/kv/any").status == 401
     assert "running without --no-auth" in detach("--data-dir=new", "--no-auth", code=2)
+    stop()
+    detach("--data-dir=new", "--no-auth", "--restore-from=saved", code=2)  # A rejected choice is not saved.
+    detach("--data-dir=new")
+    assert get(f"{url}/v1/kv/any").status == 401
     for flags in (["--no-auth"], []):  # The choice is saved.
         stop()
         detach("--data-dir=new", *flags)

@@ -42,6 +42,7 @@ from cluster.local.data_directory import (
     locked,
     own_store,
     resolve_settings,
+    save_settings,
 )
 from cluster.local.layout import Layout
 from cluster.local.nodes import READY_TIMEOUT_SECONDS
@@ -374,6 +375,7 @@ def _run_cluster(
             )
         notices.show("auto_restored")
         # A mistyped option must not replace settings that work, so they are saved only now.
+        save_settings(data_dir, settings)
         if not (backups.is_key_wrong or options.overrides_store):
             save_backups(data_dir, backups.to_save)
 
