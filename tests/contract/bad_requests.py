@@ -451,8 +451,8 @@ BODIES = [
 TRANSACTIONS = [
     txn("empty body", "", "empty", "compare, success, failure"),
     txn("keys_only of one key", '{"success": [{"get": {"key": "a", "keys_only": true}}]}', "only to ranges"),
-    txn("delete of an empty prefix", '{"success": [{"delete": {"prefix": ""}}]}', "delete", "matches every key"),
-    txn("delete from an empty start", '{"failure": [{"delete": {"start": ""}}]}', "delete", "matches every key"),
+    txn("delete of an empty prefix", '{"success": [{"delete": {"prefix": ""}}]}', "delete", "is empty"),
+    txn("delete from an empty start", '{"failure": [{"delete": {"start": ""}}]}', "delete", "is empty"),
     bad("job for an empty queue name", "POST", "/v1/queues/add?queue=", "queue", "must not be empty", body=b"job"),
     txn("limit of one key", '{"success": [{"delete": {"key": "a", "limit": 1}}]}', "delete.limit"),
     txn("not JSON", "put a 1", "JSON is malformed"),

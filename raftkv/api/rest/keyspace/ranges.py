@@ -265,13 +265,12 @@ def _range_deletion(request: Request) -> DeleteRange:
     query = request.query
     if "prefix" in query or "all" in query:
         raise BadRequest("query parameters: start and end cannot be combined with prefix or all")
-    start, end = query.get("start", b""), query.get("end") or None
-    if not start and end is None:
-        raise BadRequest(
-            "query parameters start and end: both are empty, which matches every key; set one of them, or "
-            "all=true"
-        )
-    return DeleteRange(start, end, bounded(request, "limit", "delete_keys_max"))
+    for name in ("start", "end"):
+        if query.get(name) == b"":  # Usually, a script's variable is unset.
+            raise BadRequest(f"query parameter {name}: it is empty; omit it to delete without that bound")
+    return DeleteRange(
+        query.get("start", b""), query.get("end"), bounded(request, "limit", "delete_keys_max")
+    )
 
 
 async def export(request: Request) -> Streamed:

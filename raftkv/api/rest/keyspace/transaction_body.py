@@ -299,9 +299,9 @@ def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Lim
     """Builds an operation that has both forms. It applies to a range unless it names a key."""
     start, end = _range(payload, at, limits, narrows=name != "delete")
     if optional_bytes(payload, "key", at) is None:
-        if name == "delete" and not start and end is None:
+        if name == "delete" and not start:
             raise BadRequest(
-                f'{at}: an empty prefix or start matches every key. To delete all, set start to "\\u0000"'
+                f'{at}: the prefix or start is empty. To delete from the first key on, set start to "\\u0000"'
             )
         ranged = ON_RANGE[name]
         return ranged.of(start, end, parse_arguments(payload, ranged.parameters, at, limits), limits)
@@ -318,7 +318,8 @@ def _range(body: _RangeBody, at: str, limits: Limits, *, narrows: bool = True) -
     """Returns the bounds of `start <= key < end`. An `end` of None is unbounded.
 
     `start` and `end` narrow a prefix, as in a list. Without `narrows`, they raise BadRequest instead, as in
-    `DELETE /v1/kv`. So does a `key` that another member excludes. A redundant member is always accepted.
+    `DELETE /v1/kv`, and so does an empty `end`. A `key` that another member excludes always does. A redundant
+    member is accepted.
     """
     # Most bodies name only a key. Decoding their absent members would slow down small transactions.
     if (
@@ -339,6 +340,8 @@ def _range(body: _RangeBody, at: str, limits: Limits, *, narrows: bool = True) -
     elif prefix is not None:
         start, end = prefix, prefix_end(prefix)
     elif lower is not None:
+        if not narrows and optional_bytes(body, "end", at) == b"":
+            raise BadRequest(f"{at}.end: it is empty; omit it to delete without that bound")
         return lower, upper
     else:
         raise BadRequest(f"{at}: names no key; expected one of {_RANGE}")
