@@ -35,10 +35,13 @@ stop_children_option = click.option(
 
 class RunsUserCommand(click.Command):
     """Treats all words after `--` as the COMMAND. Otherwise click would use the first of them for an omitted
-    optional argument."""
+    optional argument. Without `--`, click would also take those of the COMMAND's options that it knows."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         at = args.index("--") if "--" in args else len(args)
+        command = self.make_parser(ctx).parse_args(args[:at])[0]["command"]
+        if isinstance(command, tuple) and command != tuple(args[len(args) - len(command) :]):
+            ctx.fail("it is unclear which options belong to COMMAND. Put -- between raftkv's options and it")
         rest = super().parse_args(ctx, args[:at])
         ctx.params["command"] += tuple(args[at + 1 :])
         return rest

@@ -27,16 +27,16 @@ def listing(revision: int, *keys: str) -> Reply:
     return Reply(200, body, {"Raftkv-Revision": str(revision)})
 
 
-@pytest.mark.parametrize("command", ["watch a", "lock a", "elect a", "queue work a true"])
+@pytest.mark.parametrize("command", ["watch a {}", "lock a {}", "elect a {}", "queue work a {} true"])
 @pytest.mark.parametrize(("option", "last"), [("", "unauthenticated"), ("--retry-forever", "forbidden")])
 def test_an_invalid_token_is_retried_but_a_missing_permission_is_not(command, option, last) -> None:
     with node(*[problem(401, "unauthenticated")] * 6, *[problem(403, "forbidden")] * 9) as fake:
-        result = run(*f"{command} {option} --endpoints {fake.url}".split())
+        result = run(*f"--endpoints {fake.url} {command.format(option)}".split())
     assert (result.exit_code, f"raftkv: {last}" in result.stderr) == (2, True)
     assert result.stderr.count("retrying after unauthenticated") == bool(option)
 
 
-@pytest.mark.parametrize("command", ["watch a", "lock a", "elect a", "queue work a true"])
+@pytest.mark.parametrize("command", ["watch a {}", "lock a {}", "elect a {}", "queue work a {} true"])
 @pytest.mark.parametrize(
     "reply",
     [
@@ -48,7 +48,7 @@ def test_an_invalid_token_is_retried_but_a_missing_permission_is_not(command, op
 )
 def test_only_a_node_can_reject_a_command_for_good(command: str, reply: Reply) -> None:
     with node(*[reply] * 4, *[problem(403, "forbidden")] * 9) as fake:
-        result = run(*f"{command} --retry-forever --endpoints {fake.url}".split())
+        result = run(*f"--endpoints {fake.url} {command.format('--retry-forever')}".split())
     assert (result.exit_code, "raftkv: forbidden" in result.stderr) == (2, True), result.output
 
 
