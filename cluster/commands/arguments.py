@@ -10,8 +10,9 @@ import os
 import re
 import stat
 import sys
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, TypeVar, cast
 
 import click
 
@@ -20,6 +21,8 @@ from raftkv.system.durations import Unit, format_duration, parse_duration
 
 # Matches `/run/key`, `./key`, `~/key` and `conf/app.json`.
 _PATH = re.compile(r"(~|\.{0,2})/[\w./-]+|[\w./-]*\.[a-z]{2,4}")
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 class Number(click.IntRange):
@@ -82,6 +85,19 @@ class Duration(click.FloatRange):
     def _describe_range(self) -> str:
         """Click adds this to the option's help."""
         return "" if self.max is None else f"at most {format_duration(self.max, self._unit)}"
+
+
+def prefix_option(*names: str, help: str, may_be_empty: bool = True) -> Callable[[_Command], _Command]:
+    """Adds `--prefix`. Click would keep only the last of several, and the user would miss the other keys."""
+
+    def only(ctx: click.Context, option: click.Parameter, given: tuple[str, ...]) -> str | None:
+        if len(set(given)) > 1:
+            raise click.BadParameter("only one is supported. Run the command once for each prefix")
+        if "" in given and not may_be_empty:  # Usually, a script's variable is unset.
+            raise click.BadParameter("it is empty. Omit the option if that is intended")
+        return given[0] if given else None
+
+    return click.option("--prefix", *names, multiple=True, callback=only, help=help)
 
 
 def is_value_literal(ctx: click.Context) -> bool:

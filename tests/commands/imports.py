@@ -49,7 +49,12 @@ def export(format: str, name: str = "in") -> Path:
 
 
 def load(*options: str):
-    return run_text("kv", "import", "in", "--prefix=app/", *options, *["--yes"] * ("--prune" in options))
+    return run_text("kv", "import", "in", *with_prefix(options), *["--yes"] * ("--prune" in options))
+
+
+def with_prefix(options) -> list[str]:
+    is_given = any(option.startswith("--prefix") for option in options)
+    return [*options] if is_given else ["--prefix=app/", *options]
 
 
 def assert_rejected(client, cause: str, *options: str) -> None:

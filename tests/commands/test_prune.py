@@ -12,6 +12,7 @@ from cluster.formats import IMPORT_FORMATS
 from raftkv.client.reads import _cut
 from raftkv.embedded import Node
 from tests.cluster.commands import run_bytes, run_text
+from tests.commands.imports import with_prefix
 
 INPUTS = {
     "ndjson": '{"key":"a","json":{"x": 1.10}}\n{"key":"b","base64":"/w==",'
@@ -49,7 +50,7 @@ def prune(text: str, *options: str):
 
 
 def guarded_prune(text: str, *options: str):
-    return run_bytes("kv", "import", "-", "--prefix=app/", "--prune", "--yes", *options, stdin=text.encode())
+    return run_bytes("kv", "import", "-", "--prune", "--yes", *with_prefix(options), stdin=text.encode())
 
 
 def names(client) -> list[str]:

@@ -21,6 +21,7 @@ DELIBERATE = {
     r"^commands > raftkv serve > defaults > --auth VALUE > was 'off'": "`--auth off`",
     r"^commands > raftkv quota set > defaults > --keep-others > was 'false'": "add `--replace`",
     r"^commands > raftkv (backup|cluster) \w+ > defaults > --strict > was 'false'": "as with `--strict`",
+    r"^commands > raftkv kv export > defaults > --prefix VALUE > was ''": "an empty `--prefix`",
     r"^openapi > POST /v1/kv/\{key\} > body > .* is gone": "`change_key_by_query`",
     r"^embedding > HookWarning is gone": "`HookWarning` is removed",
     r"^rendered > (backups|restore) > .* > startupProbe > httpGet > path > .* is '/livez'": "startup probe",

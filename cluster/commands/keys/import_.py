@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 import click
 
-from cluster.commands.arguments import Number
+from cluster.commands.arguments import Number, prefix_option
 from cluster.commands.connection import connection_options
 from cluster.commands.keys.import_checks import ImportOptions
 from cluster.commands.keys.import_file import FileImport
@@ -84,9 +84,7 @@ Examples:
     "--force", is_flag=True, help="Accept input that looks incomplete or damaged, and suspicious deletions."
 )
 @click.option("--no-ttl", is_flag=True, help="Import keys that had a TTL or lease as permanent keys.")
-@click.option(
-    "--prefix", help="Prefix to add to every key. With --from-etcd, copy only the keys with this prefix."
-)
+@prefix_option(help="Prefix to add to every key. With --from-etcd, copy only the keys with this prefix.")
 @click.option(
     "--prune",
     is_flag=True,

@@ -142,10 +142,10 @@ def revert_options(command: Callable[..., None], *, has_undo: bool = False) -> C
         key: tuple[str, ...] | str | None, prefix: tuple[str, ...], everything: bool, **options: Any
     ) -> None:
         names = (key,) if isinstance(key, str) else key or ()
-        if options.get("undo") is None:
-            prefix = prefix[-1:]
-            if len(names) + len(prefix) > 1:
-                raise click.UsageError("specify either a KEY or a --prefix")
+        if options.get("undo") is None and len(names) + len(prefix) > 1:
+            raise click.UsageError(
+                "specify either a KEY or a --prefix. To revert several, run the command once for each"
+            )
         selections = [*map(Keys, names), *(Keys(prefix=each) for each in prefix)] or [Keys()]
         if any(keys.is_everything != everything for keys in selections):
             raise click.UsageError("specify one of KEY, --prefix and --all")

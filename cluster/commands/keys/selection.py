@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from cluster.commands.arguments import prefix_option
 from raftkv.client import SyncClient
 from raftkv.client.encoding import fields_of_key, key_bytes, key_text
 from raftkv.kv.prefixes import prefix_end
@@ -102,5 +103,5 @@ def keys_options(command: Callable[..., None]) -> Callable[..., None]:
             raise click.UsageError("specify either a KEY or a --prefix")
         command(*args, keys=Keys(key, prefix or ""), **options)
 
-    option = click.option("--prefix", help="Select all keys with this prefix.")
+    option = prefix_option(help="Select all keys with this prefix.")
     return click.argument("key", required=False)(option(run))

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from cluster.commands.arguments import Number
+from cluster.commands.arguments import Number, prefix_option
 from cluster.commands.connection import with_client
 from cluster.commands.failures import describe
 from cluster.commands.output import (
@@ -38,7 +38,7 @@ Examples:
   raftkv watch --prefix jobs/ --after 57"""
 )
 @click.argument("key", required=False)
-@click.option("--prefix", help="Watch all keys with this prefix. The empty prefix ('') matches all keys.")
+@prefix_option(help="Watch all keys with this prefix. The empty prefix ('') matches all keys.")
 @click.option(
     "--glob",
     metavar="PATTERN",
