@@ -34,7 +34,7 @@ _FIRST_LINES = (
     (r"[^,;\t]+[,;\t]", ["csv"]),
 )
 # No shell variable has a dot in its name, and no dialect of .env has these escapes.
-_LIKE_PROPERTIES = re.compile(r"^[ \t]*[\w-]+\.[\w.-]+[ \t]*=|\\u[0-9a-fA-F]{4}|\\[:=]", re.MULTILINE)
+_LIKE_PROPERTIES = re.compile(r"^[ \t]*[\w-]+\.[\w.-]+[ \t]*=|\\u[0-9a-fA-F]{4}|\\[:=#!]", re.MULTILINE)
 # A value with a quote, a comment sign or a backslash, which a reader of INI files may treat differently.
 _DIFFERS_IN_INI = re.compile(r"""^[^#\n=]*=.*["';#\\]""", re.MULTILINE)
 _NO_INI = "raftkv doesn't read INI files, because programs disagree about their quotes and comments"
@@ -60,8 +60,9 @@ def read_document(
     """`suggested` is the format that the file's name suggests. Raises FormatError or NotText."""
     format = choices.format or (None if suggested == "ini" else suggested)
     text = _decode(chunks)
-    if not format and text.startswith(env_file.HEADER):
-        format = "env"
+    for name, header in (("env", env_file.HEADER), ("properties", properties_file.HEADER)):
+        if not format and text.startswith(header):
+            format = name
     if format in ("consul", "etcd") and first_line.startswith(b"-"):  # a list of their records
         format = "yaml"
     if format:

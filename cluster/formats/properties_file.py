@@ -14,6 +14,7 @@ from cluster.formats.checkout import CONFLICT
 from cluster.formats.records import Entry, FormatError, Record, as_text, put, select_documents
 from raftkv.client.encoding import key_bytes
 
+HEADER = "# Java properties exported from raftkv."
 _DOCUMENT_STARTS = ("#---", "!---")
 
 
@@ -46,4 +47,4 @@ def write(entries: Sequence[Entry]) -> str:
         if value is None or as_text(key_bytes(entry.key)) is None:
             raise FormatError(f"{entry.key!r} is binary, which .properties can't hold; use another format")
         pairs.append((entry.key, value))
-    return javaproperties.dumps(pairs, timestamp=False)
+    return f"{HEADER}\n{javaproperties.dumps(pairs, timestamp=False)}"

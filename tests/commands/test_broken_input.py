@@ -303,3 +303,15 @@ def test_a_plan_is_checked_again_after_the_prompt(client, monkeypatch, key, code
         on_terminal(run_text, "kv", "import", "in", "--prefix=app/", "--prune").returncode,
         values(client)["mode"],
     ) == (code, mode)
+
+
+@pytest.mark.parametrize("value", ["Summer2027!", "#ff0000", "one\ntwo"])
+def test_a_properties_export_is_recognized_without_its_name(client, value) -> None:
+    client.put("app/a", value)
+    export("properties")
+    assert (load("--prefix=copy/").returncode, client.get("copy/a").value) == (0, value.encode())
+
+
+def test_the_escapes_of_java_are_not_taken_for_a_part_of_the_value(client) -> None:
+    Path("in").write_text("password=Summer2027\\!\n")
+    assert_rejected(client, "--format properties")
