@@ -12,6 +12,7 @@ from typing import Final
 _QUEUE_CLAIM: Final = re.compile(r"/taken/\d{12,}\Z")
 _OF_JOB: Final = re.compile(r"/(?:jobs|taken|attempts|errors|dead)/(\d{12,})\Z")
 _JOB: Final = re.compile(r"/jobs/\d{12,}\Z")
+_OF_OBJECT: Final = re.compile(r"/(?:segment|log/0\d{11}(?:[/+].+)?|checkpoints/\d{12}/[^/]+)\Z")
 _LEASE: Final = re.compile(r"[0-9a-f]+")  # A Consul session has another form.
 
 
@@ -37,6 +38,12 @@ def job_key(key: str, folder: str = "jobs") -> str | None:
     """Given any key of a job, returns the one in that `folder` of its queue. Returns None for other keys."""
     match = _OF_JOB.search(key)
     return match and f"{key[: match.start()]}/{folder}/{match[1]}"
+
+
+def segment_key(key: str) -> str | None:
+    """Given any key of a replicated object, returns the one that names the open segment of its log."""
+    match = _OF_OBJECT.search(key)
+    return match and f"{key[: match.start()]}/segment"
 
 
 def is_job_key(key: str) -> bool:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.objects import ReplCounter, Replica
 from tests.cluster.commands import run_bytes, run_text
 from tests.commands.imports import assert_rejected, client, export, load, shared_node
 
@@ -119,3 +120,30 @@ def test_no_ttl_keeps_a_delay(client, format) -> None:
     run_text("kv", "export", "--prefix=app/", "--strip-prefix", "--file=in", "--format", format, "--no-ttl")
     assert load("--prefix=copy/", "--no-ttl").returncode == 0
     assert jobs(client, "copy") == [(b"later", "delayed")]
+
+
+def count(client, times: int) -> int:
+    counter = ReplCounter()
+    with Replica(client, "app/visits", {"visits": counter}):
+        for _ in range(times):
+            counter.inc(sync=True)
+        return counter.get()
+
+
+@pytest.mark.parametrize("option", ["--partial", "--no-partial"])
+def test_an_import_does_not_mix_two_states_of_a_replicated_object(client, option) -> None:
+    count(client, 5)
+    export("ndjson")
+    assert load(option).returncode == 0  # The object is unchanged.
+    count(client, 150)
+    rejected = load(option)
+    assert (rejected.returncode, "object exists" in rejected.stderr, count(client, 0)) == (2, True, 155)
+    client.delete_prefix("app/visits/")
+    assert (load(option).returncode, count(client, 0)) == (0, 5)
+
+
+def test_a_key_that_only_looks_like_an_objects_is_overwritten(client) -> None:
+    client.put("app/anna/segment", "1")
+    export("ndjson")
+    client.put("app/anna/segment", "2")
+    assert (load().returncode, client.get("app/anna/segment").value) == (0, b"1")

@@ -46,7 +46,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.batch import iterate
-from raftkv.client.claims import is_job_key, job_key
+from raftkv.client.claims import is_job_key, job_key, segment_key
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.client.reads import item_or_none
 from raftkv.config.limits import LIMIT_BY_NAME
@@ -242,20 +242,26 @@ class FileImport:
             jobs: list[Record] = []
             await write(_except_jobs(self._to_write(source, lambda key: key not in first), source, jobs))
             rejected = await self._reject_jobs(client, jobs)
-            jobs = [each for each in jobs if job_key(each.key) not in rejected]
+            jobs = [each for each in jobs if _main_key(each.key) not in rejected]
             for is_job in (False, True) if jobs else ():
                 await write(iterate([each for each in jobs if is_job_key(each.key) == is_job]))
 
     async def _reject_jobs(self, client: Client, records: list[Record]) -> set[str | None]:
-        """Rejects the jobs and dead letters whose IDs others have, and returns their keys in `NAME/jobs/`."""
+        """Rejects the jobs and dead letters whose IDs others have, and the replicated objects whose logs
+        would be mixed with another part of a log. Returns the `_main_key` of each."""
         rejected: set[str | None] = set()
         jobs = {each.key: each for each in records if "if_revision" not in each.operation}
         probes: dict[str, Record] = {}
         for key, record in jobs.items():
             if key in (keys := (job_key(key), job_key(key, "dead"))):
                 probes |= {each: jobs.get(each, record).with_key(each) for each in filter(None, keys)}
+            elif (segment := segment_key(key)) and segment != key and segment in jobs:
+                probes[segment] = jobs[segment]
         for _, key, old, new in await self._changes(client, iterate(probes.values())) if probes else ():
-            if old and new and old.digest != new.digest:
+            if old and new and old.digest != new.digest and key == segment_key(key):
+                rejected.add(key)
+                self._reject(f"{key}: this replicated object exists. Delete it, or use another --prefix")
+            elif old and new and old.digest != new.digest:
                 with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
                     if await item_or_none(client, f"{key.rsplit('/', 2)[0]}/last"):
                         rejected.add(job_key(key))
@@ -288,7 +294,7 @@ class FileImport:
         """
         jobs = [each async for each in self._records(source) if _is_of_job(each, source)]
         rejected = await self._reject_jobs(client, jobs)
-        invalid = {(each.location, each.key) for each in jobs if job_key(each.key) in rejected}
+        invalid = {(each.location, each.key) for each in jobs if _main_key(each.key) in rejected}
         out_of_space: list[tuple[Record, ClientError]] = []
 
         def reject(record: Record, error: ClientError) -> None:
@@ -468,16 +474,21 @@ async def _except_jobs(
 ) -> AsyncIterator[Record]:
     """Moves the keys of jobs into `jobs`, and any line that could overtake a job."""
     async for record in records:
-        if _is_of_job(record, source) or (jobs and job_key(record.key)):
+        if _is_of_job(record, source) or (jobs and _main_key(record.key)):
             jobs.append(record)
         else:
             yield record
 
 
 def _is_of_job(record: Record, source: Source) -> bool:
-    """Whether it is one of a job's keys. NDJSON that is not an export has deliberate writes instead."""
+    """Whether it is a key of a job or an object. NDJSON that is not an export has deliberate writes."""
     is_exported = not source.is_ndjson or "mod_revision" in record.operation
-    return is_exported and job_key(record.key) is not None
+    return is_exported and _main_key(record.key) is not None
+
+
+def _main_key(key: str) -> str | None:
+    """The keys of a job, or of a replicated object, are written together or not at all."""
+    return job_key(key) or segment_key(key)
 
 
 def _is_skipped(record: Record) -> bool:
