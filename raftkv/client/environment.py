@@ -65,15 +65,17 @@ def stored_contexts(variables: Mapping[str, str]) -> Contexts:
         raise ValueError(f"contexts file {path}: {error}; fix it or delete it") from None
 
 
+def active_context(variables: Mapping[str, str]) -> str:
+    """Returns its name, or "". Raises ValueError."""
+    name = variables.get("RAFTKV_CONTEXT", "")
+    return name if name or variables.get("RAFTKV_ENDPOINTS") else stored_contexts(variables).current
+
+
 def in_context(variables: Mapping[str, str]) -> Mapping[str, str]:
     """Returns the variables with the active context applied. Raises ValueError."""
-    name = variables.get("RAFTKV_CONTEXT", "")
-    if not name and variables.get("RAFTKV_ENDPOINTS"):
+    if not (name := active_context(variables)):
         return variables
     contexts = stored_contexts(variables)
-    name = name or contexts.current
-    if not name:
-        return variables
     if name not in contexts.by_name:
         known = ", ".join(contexts.by_name) or "none"
         raise ValueError(f"there is no context {name!r}; stored contexts: {known}. See `raftkv context list`")

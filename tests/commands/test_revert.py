@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from raftkv.embedded import Node
@@ -90,6 +92,7 @@ def test_a_planned_revert_outlives_the_history_and_spares_concurrent_writes(clie
         "--to-revision",
         str(before),
         "--dry-run",
+        *("--endpoints", os.environ["RAFTKV_ENDPOINTS"]),
         "a/text",
     ]
     assert contents(client) == VALUES | {"a/text": b"mine"}
