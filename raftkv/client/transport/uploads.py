@@ -47,9 +47,17 @@ class Source:
         self._start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
         self.is_repeatable = True  # This becomes False once a pipe is read beyond `head`.
         self.head = self._read(STREAMED_BYTES_MIN)
+        if self._start and not self.head:
+            raise ValueError('the file is at its end. Call seek(0) first, or pass b"" for an empty value')
         self.size: int | None = len(self.head)
         if len(self.head) == STREAMED_BYTES_MIN:
             self.size = None if self._start is None else file.seek(0, os.SEEK_END) - self._start
+
+    def rewind(self) -> None:
+        """After a failure, a repeated call would otherwise store only the rest of the file."""
+        with self._lock:
+            if self._start is not None:
+                self._file.seek(self._start)
 
     async def blocks(self, digest: hashlib._Hash) -> AsyncIterator[bytes]:
         """Yields the content and adds it to `digest`. Raises OSError if the file has shrunk."""
@@ -118,12 +126,14 @@ async def upload(
             step = record(result.detail, timed_out=result.timed_out)
             attempt_timeout_s *= 2
         if isinstance(step, Fail):
+            await in_thread(source.rewind)
             raise step.error
         progress = attempt.progress()
         link.avoid()
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
         await asyncio.sleep(min(step.delay_s, progress.deadline - loop.time()))
+    await in_thread(source.rewind)
     raise attempts.out_of_time()
 
 

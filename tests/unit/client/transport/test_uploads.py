@@ -161,3 +161,23 @@ async def test_a_file_that_shrinks_or_has_text_is_not_stored() -> None:
     with pytest.raises(TypeError, match="binary mode"):
         await cluster.client.put("a", io.StringIO("text"))
     assert len(cluster.attempts) == 1
+
+
+@pytest.mark.parametrize("then", [None, refusal(403, "forbidden")])
+@in_virtual_time
+async def test_a_failed_upload_can_be_repeated_with_the_same_file(then) -> None:
+    file = io.BytesIO(b"header" + VALUE)
+    file.seek(len(b"header"))
+    with pytest.raises((Unavailable, BadRequest)):
+        await Cluster(Node(3, then)).client.put("a", file)
+    assert file.read() == VALUE
+
+
+@in_virtual_time
+async def test_a_file_at_its_end_is_not_stored_as_an_empty_value() -> None:
+    file, cluster = io.BytesIO(), Cluster(Node(ALL, STORED))
+    assert uploads.Source(file).head == b""  # An empty file is deliberate.
+    file.write(VALUE)
+    with pytest.raises(ValueError, match=r"seek\(0\)"):
+        await cluster.client.put("a", file)
+    assert not cluster.attempts
