@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
-from raftkv.client.claims import job_key
+from raftkv.client.claims import job_key, segment_key
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Size
 from raftkv.client.queue_protocol import BACKING_OFF
@@ -198,6 +198,11 @@ class RevertPlan:
         puts = {key_text(write.key) for write in self.writes if self.delays and not write.is_deletion}
         left = self.delays.difference(key_text(write.key) for write in self.writes if self.delays)
         return sorted(puts.intersection(job_key(key) for key in left if job_key(key, "attempts") not in puts))
+
+    def mixed_objects(self) -> list[str]:
+        """Returns a key of each replicated object whose log would be mixed with another."""
+        left = {key_text(key) for key, _ in self.skipped}
+        return sorted(left.intersection(segment_key(key_text(write.key)) for write in self.writes if left))
 
     def phases(self, *, deleting_last: bool) -> Phases:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.

@@ -147,3 +147,18 @@ def test_a_key_that_only_looks_like_an_objects_is_overwritten(client) -> None:
     export("ndjson")
     client.put("app/anna/segment", "2")
     assert (load().returncode, client.get("app/anna/segment").value) == (0, b"1")
+
+
+@pytest.mark.parametrize("how", ["--undo", "--only-missing --to-revision"])
+def test_a_revert_does_not_mix_two_logs_of_a_replicated_object(client, how) -> None:
+    count(client, 150)
+    before = client.put("app/color", "red").revision
+    deleted = client.delete_prefix("app/").revision
+    count(client, 1)
+    revert = ["kv", "revert", "--yes"]
+    arguments = [*revert, *how.split(), str(deleted if how == "--undo" else before), "--prefix=app/"]
+    rejected = run_text(*arguments)
+    assert (rejected.returncode, "--to-revision alone" in rejected.stderr, count(client, 0)) == (2, True, 1)
+    assert run_text(*revert, "--to-revision", str(before), "--prefix=app/visits/").returncode == 0
+    assert run_text(*arguments).returncode == 0
+    assert (count(client, 0), client.get("app/color").value) == (150, b"red")

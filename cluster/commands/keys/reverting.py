@@ -82,8 +82,13 @@ class BulkChange:
             if not self.force and (jobs := plan.mistimed_jobs()):
                 raise click.UsageError(
                     f"nothing was changed, because the delay of {counted(len(jobs), 'job')} can't be "
-                    f"reverted, such as that of {jobs[0]!r}. Select other keys, or pass --force if such jobs "
-                    "may run at another time, usually immediately"
+                    f"reverted, such as that of {jobs[0]!r}. Leave out the queue, or pass --force if such "
+                    "jobs may run at another time, usually immediately"
+                )
+            if not self.force and (objects := plan.mixed_objects()):
+                raise click.UsageError(
+                    f"nothing was changed, because the replicated object with the key {objects[0]!r} has "
+                    "been written since. First revert its prefix with --to-revision alone, or leave it out"
                 )
             if self.confirm(plan, values):
                 asyncio.run(write_plan(self.connect, plan, values, outcome))
@@ -134,7 +139,7 @@ def revert_options(command: Callable[..., None], *, has_undo: bool = False) -> C
     @click.option(
         "--force",
         is_flag=True,
-        help="Restore delayed jobs without their delays."
+        help="Restore jobs without their delays, and parts of replicated objects."
         + " With --moved, also discard the values that cannot return to their source." * has_undo,
     )
     @wraps(command)
