@@ -200,11 +200,15 @@ class LocalCluster(Layout):
         self._launcher.close()
 
     def status(self, name: str) -> dict[str, Any] | None:
-        """Returns the node's /v1/status, or None if it does not respond, or responds with an error."""
+        """Returns the node's /v1/status, or None if it does not respond, or responds with an error. Without a
+        token to offer, as after `etcdctl auth enable`, only the role is known: a 401 names the leader."""
         if not self.alive(name):
             return None
         code, body = self.get(name, "/v1/status")
         try:
+            if code == 401 and not self.auth:
+                is_leader = json.loads(body).get("leader") == self.api_url(name)
+                return {"role": "leader" if is_leader else "follower", "term": 0, "log_archive": None}
             document = json.loads(body) if code == 200 else None
         except ValueError:
             return None

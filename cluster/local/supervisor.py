@@ -40,6 +40,7 @@ BACKUP_START_SECONDS = 15.0  # how long a shutdown waits for the first backup
 
 SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
 STUCK_SECONDS = 15.0  # What a node waits for is reported only after this long.
+TOKEN_SECONDS = 3.0  # A cluster that has only etcd's users is ready before it registers its first token.
 _SILENT = "it does not respond yet"
 
 
@@ -273,6 +274,7 @@ class Announcer:
             self._other_tokens = f"this cluster has tokens. {_auth_choices(cluster)}"
         # This is set if every node rejects our token, so that waiting won't help.
         self.is_token_rejected = False
+        self._rejected_since = time.monotonic()
 
     def on_start(self, name: str) -> None:
         self._started_at[name] = time.monotonic()
@@ -298,7 +300,7 @@ class Announcer:
     def _report_leader(self, leader: str | None, term: int) -> None:
         self._leader, self._term = leader, term
         if self.has_been_ready:
-            report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
+            report((f"{leader} leads" if leader else "no leader") + (f", term {term}" if term else ""))
         pid = self._cluster.pid(leader) if leader else None
         with contextlib.suppress(FileNotFoundError):  # The directory was moved or deleted.
             self._leader_pid.write_text(f"{pid or ''}\n")
@@ -317,7 +319,9 @@ class Announcer:
                 rejecting += reason == self._other_tokens
                 if not is_restoring:
                     self._report_wait(name, reason)
-        self.is_token_rejected = rejecting == len(self._cluster.names)
+        if rejecting < len(self._cluster.names):
+            self._rejected_since = time.monotonic()
+        self.is_token_rejected = time.monotonic() - self._rejected_since > TOKEN_SECONDS
         # The examples need the leader's pid, but the nodes may have elected it after the last poll.
         if ready == len(self._cluster.names) and self._leader is not None:
             self.is_ready = True
@@ -356,9 +360,11 @@ class Announcer:
         """Asks the node. Returns None if it is ready."""
         code, body = self._cluster.get(name, "/readyz")
         if code == 200:
-            # A ready node already has its tokens. A restored cluster has those of the original.
-            if self._cluster.get(name, "/v1/status").status == 401:
-                return self._other_tokens
+            # A restored cluster has the tokens of the original, and never accepts a new one.
+            code, body = self._cluster.get(name, "/v1/status")
+            if code == 401:
+                # The node suggests --auth off if that would open it. No flag lifts `etcdctl auth enable`.
+                return self._other_tokens if self._cluster.auth or b"--auth off" in body else None
             if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
                 return "the store is not set up yet"
             return None

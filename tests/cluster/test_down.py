@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 from click.testing import CliRunner
@@ -140,6 +141,33 @@ def test_a_foreground_cluster_gets_its_failed_node_back_and_is_stopped(port: int
         assert "Stopped" in down()
         assert has_stopped(port)
         assert up.process.wait(HANG_S) == 0
+
+
+def test_a_cluster_with_passwords_starts_again_and_still_requires_them(port: int) -> None:
+    url, root = f"http://127.0.0.1:{port}", {"name": "root", "password": "secret"}
+
+    def call_auth(method: str, **message: str) -> dict[str, str]:
+        with urlopen(f"{url}/v3/auth/{method}", json.dumps(message).encode(), HANG_S) as response:
+            return json.load(response)
+
+    detach("--nodes", "3", "--values-in-store")
+    call_auth("user/add", **root)
+    call_auth("user/grant", user="root", role="root")
+    call_auth("enable")
+    down()
+    for flags in (["--values-in-store"], ["--no-auth"]):
+        assert "ready: 3 of 3" in detach(*flags)
+        assert "already running" in detach()
+        assert get(f"{url}/v1/kv/any").status == 401
+        assert get(f"{url}/v1/kv/any", token=call_auth("authenticate", **root)["token"]).status == 404
+        assert "Stopped" in down()
+        assert has_stopped(port)
+    with Up(DATA) as up:
+        subprocess.run(["sh", "-c", up.wait_printed("kill -9 .*")[0]], check=True)
+        up.wait_printed(r"n\d leads\n")
+        assert up.interrupt() == 0
+    detach("--auth")  # The nodes are ready before they have registered the new administrator token.
+    assert get(f"{url}/v1/kv/any", token=(DATA / "admin-token").read_text().strip()).status == 404
 
 
 def test_a_closed_terminal_stops_a_foreground_cluster_in_order(port: int) -> None:

@@ -187,7 +187,10 @@ def test_a_cluster_with_tokens_is_told_which_flags_start_it(
     """Without `--auth`, the token file is not read, so filling it would not help."""
     with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
         patched.setattr(cluster, "alive", lambda name: True)
-        patched.setattr(cluster, "get", lambda name, path: Reply(200 if path == "/readyz" else 401, b""))
+        rejection = Reply(401, b"it is open only if its nodes run with --auth off")
+        patched.setattr(
+            cluster, "get", lambda name, path: Reply(200, b"") if path == "/readyz" else rejection
+        )
         patched.setattr("cluster.local.supervisor.STUCK_SECONDS", 0)
         Announcer(cluster).report_changes({})
     assert re.search("not ready yet.* --auth`.* --no-auth`", capsys.readouterr().out)
