@@ -121,6 +121,8 @@ class NodeSupervisor:
                 cause = f"{dead[0]} failed ({ending}). {end_of_log(self._cluster, dead[0])}"
                 if notices.find("code=config"):
                     cause += "\nOptions that `raftkv up` doesn't have itself go after `--`."
+                elif notices.find("code=empty_disk", dead[0]):
+                    cause += f"\n{self._how_to_replace(dead[0])}"
             elif obstacle := notices.find("bootstrap_blocked"):
                 cause = f"It was {obstacle}."
             elif self._announcer.is_token_rejected:
@@ -136,6 +138,13 @@ class NodeSupervisor:
                 continue
             self._cluster.stop_all()
             raise click.ClickException(f"the cluster did not start, and no node is left running. {cause}")
+
+    def _how_to_replace(self, name: str) -> str:
+        return (
+            f"To replace {name}, repeat this command without --detach, which keeps the other nodes running. "
+            f"Then run in another shell:\n    export {' '.join(self._announcer.environment())}\n"
+            f"    raftkv member replace {name}\n    {command_for('up', self._cluster.data_dir)} --detach"
+        )
 
     def _why_token_is_rejected(self) -> str:
         if not self._cluster.auth:
@@ -372,7 +381,7 @@ class Announcer:
             return _SILENT
         return _describe_response(code, body)
 
-    def _environment(self) -> Iterator[str]:
+    def environment(self) -> Iterator[str]:
         """Yields the variables that point commands and clients at this cluster."""
         yield f"RAFTKV_ENDPOINTS={','.join(self._cluster.api_urls())}"
         if self._cluster.tls:
@@ -389,7 +398,7 @@ class Announcer:
             token = _quoted(self._cluster.token_path)
             curl += f' --location-trusted -H @<(echo "Authorization: Bearer $(cat {token})")'
         _print("  to point commands and clients at this cluster:")
-        _print(f"    export {' '.join(self._environment())}")
+        _print(f"    export {' '.join(self.environment())}")
         _print("  to write and read a key, on any node:")
         # The two requests go to different nodes, if there are several.
         _print(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")

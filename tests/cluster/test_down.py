@@ -86,6 +86,7 @@ def test_a_failed_start_gives_its_cause_and_leaves_no_node(port: int) -> None:
     assert "n2 failed" in error
     assert "journal" in error
     assert "from an earlier run" not in error
+    assert "To replace" not in error
     assert has_stopped(port)
     assert "No cluster is running" in down()
 
@@ -141,6 +142,20 @@ def test_a_foreground_cluster_gets_its_failed_node_back_and_is_stopped(port: int
         assert "Stopped" in down()
         assert has_stopped(port)
         assert up.process.wait(HANG_S) == 0
+
+
+def test_the_advice_for_a_lost_disk_leads_to_a_ready_cluster(port: int) -> None:
+    detach("--nodes", "3", "--auth")
+    down()
+    shutil.rmtree(DATA / "n2")
+    advice, _, commands = detach(code=1).partition("Then run in another shell:")
+    assert "repeat this command without --detach" in advice
+    with Up(DATA) as up:
+        up.wait_printed("n2 FAILED")
+        confirmed = commands.replace("replace n2", "replace n2 --yes")  # There is no terminal to ask.
+        subprocess.run(["sh", "-ec", confirmed], check=True, timeout=HANG_S)
+        up.wait_printed("ready: 3 of 3")
+        assert up.interrupt() == 0
 
 
 def test_a_cluster_with_passwords_starts_again_and_still_requires_them(port: int) -> None:
