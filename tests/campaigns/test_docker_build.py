@@ -64,7 +64,7 @@ def test_compose_builds_the_image_and_starts_a_cluster(docker, checkout, tag, so
     override.write_text(json.dumps({"services": {"n1": {"build": {"network": "host", "args": ARGUMENTS}}}}))
     compose = Compose(docker, command)
     compose.args = [*command, f"--file={checkout}/docker-compose.cluster.yml", f"--file={override}"]
-    compose.environment |= {"RAFTKV_IMAGE": tag, "RAFTKV_SNAPSHOTS": ""}
+    compose.environment["RAFTKV_IMAGE"] = tag
     try:
         compose.run("up", "--detach", "--build")
         compose.wait_healthy(*NAMES)

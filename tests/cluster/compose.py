@@ -73,7 +73,7 @@ class Compose:
         self.ports = {name: base + 10 * number for number, name in enumerate([*NAMES, "prometheus"])}
         self.environment = {
             "COMPOSE_PROJECT_NAME": self.project,
-            "RAFTKV_SNAPSHOTS": "rados://raftkv/cluster",
+            "RAFTKV_SNAPSHOTS": "",  # the default, even if the checkout has a .env
             "PROMETHEUS_PORT": str(self.ports["prometheus"]),
             **{f"RAFTKV_PORT_{name.upper()}": str(self.ports[name]) for name in NAMES},
         }

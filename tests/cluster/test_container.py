@@ -50,6 +50,7 @@ __all__ = ["docker"]
 
 SIZE_BYTES_MAX = 190_000_000
 LOAD_CLIENTS = 6
+CEPH_STORE = "rados://raftkv/cluster"
 K6_SCRIPTS = re.findall(r"(?m)^\| `([a-z]+)` ", (ROOT / "docs/performance/load-testing.md").read_text())
 
 pytestmark = pytest.mark.soak  # Building the image compiles raftkv a second time.
@@ -270,7 +271,7 @@ def test_the_manual_works_with_compose_v2(docker: Docker, image: str, tmp_path: 
     for name in ("cluster", "docker-compose.cluster.yml"):
         (tmp_path / name).symlink_to(ROOT / name)
     compose = Compose(docker, [docker.command, "compose"])
-    compose.environment |= {"DOCKER_CONFIG": str(tmp_path), "RAFTKV_SNAPSHOTS": ""}
+    compose.environment["DOCKER_CONFIG"] = str(tmp_path)
     environment = docker.environment | compose.environment
     try:
         with Walk(tmp_path, environment=environment, base_port=compose.ports["n1"]) as walk:
@@ -283,7 +284,7 @@ def test_the_manual_works_with_compose_v2(docker: Docker, image: str, tmp_path: 
 
 def test_variables_make_compose_require_tokens(docker: Docker, image: str) -> None:
     compose, token = Compose(docker, compose_commands()), new_token().text
-    compose.environment |= {"RAFTKV_SNAPSHOTS": "", "RAFTKV_BOOTSTRAP_TOKEN": token}
+    compose.environment["RAFTKV_BOOTSTRAP_TOKEN"] = token
     try:
         compose.run("up", "--detach", *NAMES)
         compose.wait_ready()
@@ -389,7 +390,7 @@ def test_three_nodes_are_healthy_and_share_a_generated_secret(compose: Compose) 
 
 def test_health_commands_in_a_container_see_exactly_the_three_nodes(compose: Compose) -> None:
     def nodes_if_ready() -> list[dict[str, Any]]:
-        # Without the Ceph profile the store fails, so the state may be "degraded" and the exit code 1.
+        # Until the nodes have all reached each other, the state may be "degraded" and the exit code 1.
         output = compose.run("exec", "-T", "n2", "sh", "-c", "raftkv cluster health -o json || true")
         health = json.loads(output)
         return health["nodes"] if health["ready"] == 3 else []
@@ -506,15 +507,18 @@ def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
 
 
 def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
-    """The nodes start long before Ceph and must find it. Ceph keeps its data across a restart."""
-    compose.build("raftkv-ceph:dev", "--file", "cluster/images/ceph/Dockerfile", ".", suite="trixie")
+    """Nodes with data are ready before Ceph starts, and must find it. Ceph's data survives a restart."""
+    compose.environment["RAFTKV_SNAPSHOTS"] = CEPH_STORE
+    compose.run("up", "--detach", *NAMES)
+    compose.wait_ready()
+    build_ceph(compose)
     began = time.monotonic()
     compose.run("up", "--detach", "ceph")
     compose.wait_healthy("ceph")
     record_figure(f"ceph healthy after {time.monotonic() - began:.2f} s")
     compose.raftkv("kv", "put", "in/ceph", "yes")
     assert "in/ceph" not in compose.raftkv("snapshot", "create")  # It prints the snapshot's ID, not its keys.
-    output = compose.raftkv("backup", "verify", "latest", "--from", "rados://raftkv/cluster")
+    output = compose.raftkv("backup", "verify", "latest", "--from", CEPH_STORE)
     assert "sound" in output
 
     compose.run("restart", "--timeout", "30", "ceph")
@@ -522,6 +526,10 @@ def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     compose.raftkv("kv", "put", "in/ceph", "again")
     wait_for("a second snapshot", lambda: _snapshot_created(compose))
     assert len(compose.raftkv("snapshot", "list").strip().splitlines()) >= 3  # a header and two snapshots
+
+
+def build_ceph(compose: Compose) -> None:
+    compose.build("raftkv-ceph:dev", "--file", "cluster/images/ceph/Dockerfile", ".", suite="trixie")
 
 
 @pytest.mark.needs("node", "npm")
@@ -549,6 +557,25 @@ def _snapshot_created(compose: Compose) -> bool:
     except AssertionError:
         return False
     return True
+
+
+def test_new_nodes_wait_for_ceph_and_then_form_a_cluster(docker: Docker, image: str) -> None:
+    """Until Ceph starts, the nodes have neither its configuration nor its key."""
+    compose = Compose(docker, compose_commands())
+    compose.environment["RAFTKV_SNAPSHOTS"] = CEPH_STORE
+    build_ceph(compose)
+    try:
+        compose.run("up", "--detach", *NAMES)
+        wait_for("the cause in the log", lambda: f"waiting for access to {CEPH_STORE}" in compose.run("logs"))
+        assert status_of(f"{compose.url('n1')}/readyz") == 503
+        began = time.monotonic()
+        compose.run("up", "--detach", "ceph")
+        compose.wait_ready()
+        record_figure(f"ceph up to three new nodes ready: {time.monotonic() - began:.2f} s")
+        compose.raftkv("backup", "create")
+        assert "sound" in compose.raftkv("backup", "verify", "--from", CEPH_STORE)
+    finally:
+        compose.run("down", "--volumes")
 
 
 def test_prometheus_profile_scrapes_every_node(compose: Compose) -> None:
