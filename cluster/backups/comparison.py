@@ -199,10 +199,17 @@ class RevertPlan:
         left = self.delays.difference(key_text(write.key) for write in self.writes if self.delays)
         return sorted(puts.intersection(job_key(key) for key in left if job_key(key, "attempts") not in puts))
 
-    def mixed_objects(self) -> list[str]:
-        """Returns a key of each replicated object whose log would be mixed with another."""
+    def keep_objects_whole(self) -> None:
+        """Skips a replicated object whose newer segment is kept. Parts of two logs could not be loaded."""
         left = {key_text(key) for key, _ in self.skipped}
-        return sorted(left.intersection(segment_key(key_text(write.key)) for write in self.writes if left))
+        parts = {
+            write.key: write for write in self.writes if left and segment_key(key_text(write.key)) in left
+        }
+        for key, write in parts.items():
+            self.counts["deleted" if write.is_deletion else "changed" if write.revision else "created"] -= 1
+            self.skip(key, "its replicated object has been written since")
+        self.writes = [write for write in self.writes if write.key not in parts]
+        self.examples = [each for each in self.examples if each.key not in parts]
 
     def phases(self, *, deleting_last: bool) -> Phases:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -157,8 +159,26 @@ def test_a_revert_does_not_mix_two_logs_of_a_replicated_object(client, how) -> N
     count(client, 1)
     revert = ["kv", "revert", "--yes"]
     arguments = [*revert, *how.split(), str(deleted if how == "--undo" else before), "--prefix=app/"]
-    rejected = run_text(*arguments)
-    assert (rejected.returncode, "--to-revision alone" in rejected.stderr, count(client, 0)) == (2, True, 1)
+    done = run_text(*arguments)
+    assert (done.returncode, "object has been written" in done.stderr, count(client, 0)) == (0, True, 1)
+    assert "1 created, 0 changed, 0 deleted" in done.stderr
     assert run_text(*revert, "--to-revision", str(before), "--prefix=app/visits/").returncode == 0
-    assert run_text(*arguments).returncode == 0
     assert (count(client, 0), client.get("app/color").value) == (150, b"red")
+
+
+def test_a_healthy_object_does_not_stop_the_return_of_a_deleted_key(client) -> None:
+    count(client, 5)
+    before = client.put("app/color", "red").revision
+    count(client, 150)
+    client.delete("app/color")
+    done = run_text("kv", "revert", "--only-missing", f"--to-revision={before}", "--prefix=app/", "--yes")
+    assert (done.returncode, count(client, 0), client.get("app/color").value) == (0, 155, b"red")
+
+
+def test_the_undo_of_a_move_keeps_the_only_copy_of_an_object(client) -> None:
+    count(client, 150)
+    moved = run_text("kv", "mv", "--prefix", "app/visits/", "copy/", "-o", "json")
+    count(client, 1)
+    revision = client.revision()
+    undone = run_text(*shlex.split(json.loads(moved.stdout)["undo"])[1:])
+    assert (undone.returncode, "only copy" in undone.stderr, client.revision()) == (2, True, revision)

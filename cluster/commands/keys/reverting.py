@@ -85,11 +85,6 @@ class BulkChange:
                     f"reverted, such as that of {jobs[0]!r}. Leave out the queue, or pass --force if such "
                     "jobs may run at another time, usually immediately"
                 )
-            if not self.force and (objects := plan.mixed_objects()):
-                raise click.UsageError(
-                    f"nothing was changed, because the replicated object with the key {objects[0]!r} has "
-                    "been written since. First revert its prefix with --to-revision alone, or leave it out"
-                )
             if self.confirm(plan, values):
                 asyncio.run(write_plan(self.connect, plan, values, outcome))
             left_alone = outcome.skipped + len(plan.skipped)
@@ -139,7 +134,7 @@ def revert_options(command: Callable[..., None], *, has_undo: bool = False) -> C
     @click.option(
         "--force",
         is_flag=True,
-        help="Restore jobs without their delays, and parts of replicated objects."
+        help="Restore delayed jobs without their delays."
         + " With --moved, also discard the values that cannot return to their source." * has_undo,
     )
     @wraps(command)
@@ -180,6 +175,7 @@ async def _compare(
                     count += PAGE_ITEMS
                     progress.show(count)
     plan.add(page, source.items(start, keys.end))
+    plan.keep_objects_whole()
     return plan
 
 

@@ -104,6 +104,7 @@ def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_mis
             )
         else:
             plan.include(Difference(each.current, each.before))
+    plan.keep_objects_whole()
     # The keys that an undo deletes may have replaced those that it restores, so it must be able to do both.
     plan.validates = plan.counts["deleted"] > 0
     return plan
