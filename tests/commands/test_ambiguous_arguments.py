@@ -6,7 +6,9 @@ import subprocess
 import sys
 
 import pytest
+from click.shell_completion import ShellComplete
 
+from cluster.cli import cli
 from tests.cluster.commands import run_text
 from tests.commands.imports import client, shared_node
 
@@ -52,3 +54,8 @@ def test_no_option_is_taken_from_a_command(client, runner, words) -> None:
 def test_a_command_may_follow_the_options(client, tmp_path, words) -> None:
     assert subprocess.call([sys.executable, "-m", "raftkv", "lock", "a", *words.split()], cwd=tmp_path) == 0
     assert (tmp_path / "made").exists()
+
+
+@pytest.mark.parametrize("words", [["lock", "--wait"], ["lock", "a", "tool", "--wait", "5"]])
+def test_shell_completion_accepts_an_unfinished_line(words) -> None:
+    assert ShellComplete(cli, {}, "raftkv", "").get_completions(words, "") == []

@@ -39,7 +39,7 @@ class RunsUserCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         at = args.index("--") if "--" in args else len(args)
-        command = self.make_parser(ctx).parse_args(args[:at])[0]["command"]
+        command = () if ctx.resilient_parsing else self.make_parser(ctx).parse_args(args[:at])[0]["command"]
         if isinstance(command, tuple) and command != tuple(args[len(args) - len(command) :]):
             ctx.fail("it is unclear which options belong to COMMAND. Put -- between raftkv's options and it")
         rest = super().parse_args(ctx, args[:at])
