@@ -140,7 +140,9 @@ def test_an_import_does_not_mix_two_states_of_a_replicated_object(client, option
     count(client, 150)
     rejected = load(option)
     assert (rejected.returncode, "object exists" in rejected.stderr, count(client, 0)) == (2, True, 155)
-    client.delete_prefix("app/visits/")
+    assert (
+        run_text(*shlex.split(re.search("or run: raftkv (.*)", rejected.stderr)[1]), "--yes").returncode == 0
+    )
     assert (load(option).returncode, count(client, 0)) == (0, 5)
 
 
@@ -155,13 +157,14 @@ def test_a_key_that_only_looks_like_an_objects_is_overwritten(client) -> None:
 def test_a_revert_does_not_mix_two_logs_of_a_replicated_object(client, how) -> None:
     count(client, 150)
     before = client.put("app/color", "red").revision
+    others = sum(not item.key.startswith("app/visits/") for item in client.list("app/"))
     deleted = client.delete_prefix("app/").revision
     count(client, 1)
     revert = ["kv", "revert", "--yes"]
     arguments = [*revert, *how.split(), str(deleted if how == "--undo" else before), "--prefix=app/"]
     done = run_text(*arguments)
     assert (done.returncode, "object has been written" in done.stderr, count(client, 0)) == (0, True, 1)
-    assert "1 created, 0 changed, 0 deleted" in done.stderr
+    assert f"\n{others} created, 0 changed, 0 deleted" in done.stderr
     assert run_text(*revert, "--to-revision", str(before), "--prefix=app/visits/").returncode == 0
     assert (count(client, 0), client.get("app/color").value) == (150, b"red")
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -260,7 +261,8 @@ class FileImport:
         for _, key, old, new in await self._changes(client, iterate(probes.values())) if probes else ():
             if old and new and old.digest != new.digest and key == segment_key(key):
                 rejected.add(key)
-                self._reject(f"{key}: this replicated object exists. Delete it, or use another --prefix")
+                delete = shlex.join(["raftkv", "kv", "del", "--prefix", key.removesuffix("segment")])
+                self._reject(f"{key}: this replicated object exists. Use another --prefix, or run: {delete}")
             elif old and new and old.digest != new.digest:
                 with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
                     if await item_or_none(client, f"{key.rsplit('/', 2)[0]}/last"):
