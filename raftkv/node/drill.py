@@ -11,14 +11,12 @@ finds damaged there. It exits when stdin closes, so it never outlives the node.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import resource
 import sys
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -31,10 +29,10 @@ from raftkv.backup.repair.check import Check
 from raftkv.errors import RaftkvError
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.store import manifest_like
+from raftkv.system.cgroups import yield_to_oom_killer
 
 MIB: Final = 1 << 20
 NICENESS: Final = 19  # the lowest priority
-OOM_SCORE_ADJUSTMENT: Final = "1000"  # the highest, so that the OOM killer picks this process first
 ARCHIVE_TIMEOUT_S: Final = 60.0  # how long the newest entries may take to reach the store
 POLL_INTERVAL_S: Final = 0.5
 MEMORY_SHARE: Final = 0.5  # A drill may use this share of the memory that is available when it starts.
@@ -139,8 +137,7 @@ def _run(request: Request) -> str:
 
 def main() -> None:
     os.nice(NICENESS)
-    with contextlib.suppress(OSError):  # Only Linux has this file.
-        Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUSTMENT)
+    yield_to_oom_killer()
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=Request)
     needed = MEMORY_BYTES_BASE + MEMORY_FACTOR * request.expected.raw_bytes
     allowed = request.memory_bytes

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -98,3 +99,9 @@ def read_or_empty(path: Path) -> str:
             os.close(file)
     except (OSError, UnicodeDecodeError):
         return ""
+
+
+def yield_to_oom_killer() -> None:
+    """Makes this process and its children the first to be killed if their group runs out of memory."""
+    with suppress(OSError):  # Only Linux has this file.
+        Path("/proc/self/oom_score_adj").write_text("1000")
