@@ -21,6 +21,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.phrases import counted
 
+SETUP_STEP = "store: setup"
 PROBE_OBJECTS = 4
 PROBE_BYTES = 4 << 20  # The size of each object.
 
@@ -30,9 +31,9 @@ def check_store(open_bucket: Callable[[], Bucket]) -> Iterator[Check]:
     try:
         bucket = open_bucket()
     except RaftkvError as error:
-        yield Check("store: setup", "fail", str(error))
+        yield Check(SETUP_STEP, "fail", str(error))
         return
-    yield Check("store: setup", "ok", without_credentials(bucket.url))
+    yield Check(SETUP_STEP, "ok", without_credentials(bucket.url))
     with closing(bucket):
         reach = _attempt("store: reach", partial(_connect, bucket))
         yield reach

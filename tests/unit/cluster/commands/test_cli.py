@@ -721,6 +721,27 @@ def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch)
     assert "--tls-cert /nowhere.pem: cannot be read" in refused.stderr
 
 
+def test_a_store_that_is_down_has_its_own_exit_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTKV_SECRET", "0123456789abcdef")
+    (tmp_path / "file").touch()
+    words = ["serve", "--check-storage", "--name=n1", "--member=n1=h:1,http://h:2"]
+    up, down = (f"--snapshots={path.as_uri()}" for path in (tmp_path, tmp_path / "file" / "store"))
+    assert run(*words, f"--data-dir={tmp_path}/data", up).exit_code == 0
+    assert run(*words, f"--data-dir={tmp_path}/data", down).exit_code == 5
+    assert run(*words, f"--data-dir={tmp_path}/file/data", down).exit_code == 2
+    monkeypatch.setitem(sys.modules, "rados", None)
+    assert run(*words, f"--data-dir={tmp_path}/data", "--snapshots=rados://pool/space").exit_code == 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has an OOM score")
+def test_a_backup_command_is_killed_before_the_node_beside_it() -> None:
+    program = (
+        "from cluster.cli import cli; cli(['backup', 'verify', '--help'], standalone_mode=False); "
+        "print(open('/proc/self/oom_score_adj').read())"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program]).split()[-1] == b"1000"
+
+
 def test_serve_explains_an_invalid_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAFTKV_SECRET", raising=False)
     result = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1,http://h:2")
