@@ -251,7 +251,7 @@ async def test_a_file_that_exceeds_the_quota_halfway_writes_nothing(node):
     [
         ("a.yml", b'---\na: "1"'),
         (".env", b"# Environment"),
-        ("a.properties", b"a=1"),
+        ("a.properties", b"# Java properties exported from raftkv.\na=1"),
         ("a.tsv", b"key\tvalue"),
         ("a.csv.gz", b"key,value"),
         ("a.ndjson.gz", b'{"key":"a"'),

@@ -38,6 +38,7 @@ CORRECTED: dict[str, list[str]] = {
         r"^backup export .* > stdout > length > ",  # An export ends with its checksum.
         # An undo needs --yes in a script. A pipe gets whole values, and with --keys-only nothing but keys.
         r"> undo > .* --yes ",
+        r"^kv export .* --format properties > stdout > ",  # It begins with a comment.
         r"^kv list > stdout > .*…",
         r"^kv list c/ --keys-only > stdout",
         r"^etcd-config -- --name n1 --unknown-flag > stdout > ",  # It has a line for `auth`.
