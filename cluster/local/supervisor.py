@@ -152,9 +152,9 @@ class NodeSupervisor:
         token, up = _quoted(self._cluster.token_path), command_for("up", self._cluster.data_dir)
         return (
             "It rejects the administrator token, because it has other tokens already, as after a restore. "
-            f"Copy one to {token}, and start it with `{up}` and any --auto-restore. If you have none, start "
-            f"it once with `{up} -- --auth off`, run `raftkv token create NAME --admin '' --out FILE`, and "
-            f"move FILE there. To serve every key without a token, use `{up} --no-auth`."
+            f"Copy one to {token}, and start it with `{up} --auth` and any --auto-restore. If you have none, "
+            f"first start it with `{up} --auth -- --auth off`, run `raftkv token create NAME --admin '' "
+            f"--out FILE`, and move FILE there. To serve every key without a token, use `{up} --no-auth`."
         )
 
     def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:

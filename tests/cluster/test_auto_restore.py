@@ -196,7 +196,7 @@ def test_up_warns_that_a_restore_needs_the_token_and_says_how_to_replace_it(tmp_
         raftkv("down")
         shutil.rmtree(token.parent)
         failure = raftkv(*up)
-        assert "up -- --auth off`" in failure
+        assert "up --auth -- --auth off`" in failure
         assert "--restore-from" not in failure
         raftkv("up", "-d", "--", "--auth", "off")
         raftkv("token", "create", "new", "--admin", "", "--out=new-token", *client)

@@ -5,6 +5,7 @@
 
 import json
 import os
+import re
 import shutil
 from contextlib import closing, contextmanager
 from functools import partial
@@ -122,9 +123,11 @@ def test_a_local_restore_requires_the_tokens_until_told_otherwise(port):  # noqa
     run("backup", "restore", "--from=saved", "--data-dir=new", "--nodes=1", f"--base-port={port}")
     stop = partial(run, "down", "--data-dir=new")
     assert "--no-auth" in detach("--data-dir=new", code=1)
-    assert "rejects the administrator token" in detach("--data-dir=new", "--auth", code=1)
+    detach("--data-dir=new", "--no-auth")
+    stop()
+    advice = detach("--data-dir=new", "--auth", code=1).partition("rejects the administrator token")[2]
     shutil.copy(DATA / "admin-token", "new")
-    detach("--data-dir=new", "--auth")
+    detach(*re.search(r"start it with `\S+ up (.*?)`", advice)[1].split())
     assert get(f"{url}/v1/kv/any").status == 401
     assert "running without --no-auth" in detach("--data-dir=new", "--no-auth", code=2)
     stop()
