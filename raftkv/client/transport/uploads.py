@@ -12,6 +12,7 @@ import os
 import secrets
 import threading
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import IO, Final
 from uuid import UUID
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 
 from raftkv.client.durations import Duration
 from raftkv.client.encoding import idempotency_text
-from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
+from raftkv.client.responses import NO_STATUS, ClientError, OutcomeUnknown, Problem, Response
 from raftkv.client.retry import ATTEMPT_TIMED_OUT, Accept, Attempts, Fail
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
@@ -53,11 +54,19 @@ class Source:
         if len(self.head) == STREAMED_BYTES_MIN:
             self.size = None if self._start is None else file.seek(0, os.SEEK_END) - self._start
 
-    def rewind(self) -> None:
-        """After a failure, a repeated call would otherwise store only the rest of the file."""
+    @asynccontextmanager
+    async def rewinding_on_failure(self) -> AsyncIterator[None]:
+        """A repeated call would otherwise store only the rest of the file."""
+        try:
+            yield
+        except (ClientError, asyncio.CancelledError):
+            if self._start is not None:  # A pipe's read may never end.
+                await in_thread(partial(self._rewind, self._start))
+            raise
+
+    def _rewind(self, position: int) -> None:
         with self._lock:
-            if self._start is not None:
-                self._file.seek(self._start)
+            self._file.seek(position)
 
     async def blocks(self, digest: hashlib._Hash) -> AsyncIterator[bytes]:
         """Yields the content and adds it to `digest`. Raises OSError if the file has shrunk."""
@@ -126,14 +135,12 @@ async def upload(
             step = record(result.detail, timed_out=result.timed_out)
             attempt_timeout_s *= 2
         if isinstance(step, Fail):
-            await in_thread(source.rewind)
             raise step.error
         progress = attempt.progress()
         link.avoid()
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
         await asyncio.sleep(min(step.delay_s, progress.deadline - loop.time()))
-    await in_thread(source.rewind)
     raise attempts.out_of_time()
 
 

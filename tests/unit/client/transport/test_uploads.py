@@ -181,3 +181,11 @@ async def test_a_file_at_its_end_is_not_stored_as_an_empty_value() -> None:
     with pytest.raises(ValueError, match=r"seek\(0\)"):
         await cluster.client.put("a", file)
     assert not cluster.attempts
+
+
+@in_virtual_time
+async def test_a_cancelled_upload_can_be_repeated_with_the_same_file() -> None:
+    file = io.BytesIO(VALUE)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(Cluster(Node(3, NEVER_S)).client.put("a", file), 1)
+    assert file.read() == VALUE
