@@ -12,10 +12,11 @@ import inspect
 import json
 import logging
 import re
+import sys
 import types
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from typing import Any, Final, NamedTuple
 
 from raftkv.objects.log import ReplicaError
@@ -55,6 +56,13 @@ class LoggedCall(NamedTuple):
         return f"{self.object_name}.{self.method_name}"
 
 
+_signature: Callable[..., inspect.Signature] = inspect.signature
+if sys.version_info >= (3, 14):  # An annotation may name what is imported only for type checkers.
+    from annotationlib import Format
+
+    _signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+
+
 def encode_call(
     codec: Codec, name: str, method: ReplicatedMethod, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> bytes:
@@ -63,7 +71,7 @@ def encode_call(
     is_known_to_fit = accepts_arguments(body, len(args), *kwargs)
     if not is_known_to_fit:  # It may still fit if a decorator supplies arguments.
         try:
-            inspect.signature(body, follow_wrapped=False).bind(None, *args, **kwargs)
+            _signature(body, follow_wrapped=False).bind(None, *args, **kwargs)
         except TypeError as error:
             raise TypeError(f"{name}.{method.origName}(): {error}") from None
     fields = (name, versioned_name(method), args, kwargs)
@@ -102,7 +110,7 @@ def method_called_by(encoded: bytes) -> str:
 def accepts_arguments(body: Callable[..., Any], positional: int, /, *keywords: str) -> bool:
     """Returns whether a method takes that many arguments after `self`, and those keywords."""
     try:
-        inspect.signature(body).bind(None, *range(positional), **dict.fromkeys(keywords))
+        _signature(body).bind(None, *range(positional), **dict.fromkeys(keywords))
     except TypeError:
         return False
     return True
