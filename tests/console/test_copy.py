@@ -160,6 +160,15 @@ def test_an_undo_keeps_a_later_deletion(client, page):
     expect(page.get_by_text("Restored 1 key.")).to_contain_text("t/a/text")
 
 
+def test_an_undo_does_not_make_a_delayed_job_ready(client, page):
+    client.queue("t/a/mail").put("later", delay_s=3600)
+    press(page, "Delete folder…")
+    press(page, "Delete")
+    press(page, "Undo")
+    expect(page.get_by_role("dialog")).to_contain_text("could be restored only in part")
+    assert under(client, "t/a/") == {}
+
+
 def test_listings_mark_a_key_while_it_has_a_ttl(client, page):
     badges = page.get_by_title("Has a TTL")
     client.touch("t/a/text", ttl_s=1000)

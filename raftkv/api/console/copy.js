@@ -16,8 +16,10 @@ import { bytesOf, print } from './values.js';
 const TTL_MS_MIN = 100; // the shortest that a node accepts
 const LISTED_KEYS_MAX = 1000; // Beyond these, only the transaction's comparisons find a key that exists.
 const COMPACTED = 'These values have been compacted, but may still be in a backup.';
+const OF_JOB_OR_OBJECT = /\/(taken|log)\/\d{12}/;
+const SPLITS = 'A queue or a replicated object could be restored only in part, which the console cannot check.';
 
-/** The work needs more than one transaction. Nothing was written. */
+/** The work needs more than one transaction, or the command line for another `cause`. Nothing was written. */
 class TooLarge extends Error {}
 
 /** Returns the Duplicate and Rename buttons. Each is false if the token can't use it. */
@@ -41,7 +43,7 @@ export function undoDeletionButton(selection, revisions, say) {
     try {
       say(...(await restore(selection, revisions)));
     } catch (problem) {
-      if (problem instanceof TooLarge) showCommand(revert('kv', '--undo', revisions.join(',')));
+      if (problem instanceof TooLarge) showCommand(revert('kv', '--undo', revisions.join(',')), problem.cause);
       else if (problem.code === 'compacted') showCommand(revert('backup', '--to-revision', before), COMPACTED);
       else say(describeFailure(problem, 'restored'), 'bad', undo);
     }
@@ -111,6 +113,8 @@ async function restore(selection, revisions) {
     if (revisions.includes(changes[0]?.revision)) missing.push(item);
   }
   const permanent = missing.filter(({ lease }) => !lease);
+  const isWhole = permanent.length === items.filter((item) => !isClaim(item)).length;
+  if (!isWhole && items.some(({ key }) => OF_JOB_OR_OBJECT.test(key))) throw new TooLarge('', { cause: SPLITS });
   if (permanent.length) await create(permanent, selection, existing);
   const skipped = (all, kept, why) => {
     const names = all.filter((item) => !kept.includes(item)).map(({ key }) => visibleKey(key));
