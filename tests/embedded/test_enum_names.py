@@ -14,7 +14,7 @@ def test_a_member_of_an_enum_names_its_value(tmp_path):
         assert client.get("shop/key").value == client.get(Name.KEY).value == b"value"
         client.queue(Name.QUEUE).put("job")
         assert [job.value for job in client.queue(Name.QUEUE).jobs()] == [b"job"]
-        with client.lock(Name.LOCK) as lock, client.queue(Name.QUEUE).next() as job:
+        with client.lock(Name.LOCK) as lock, client.queue(Name.QUEUE).take() as job:
             client.put(Name.KEY, job.value, lock=lock)
             assert {item.key.partition("/")[0] for item in client.list("")} == {"lock", "mail", "shop"}
         client.delete(Name.KEY)
