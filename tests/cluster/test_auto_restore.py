@@ -198,11 +198,11 @@ def test_up_warns_that_a_restore_needs_the_token_and_says_how_to_replace_it(tmp_
         failure = raftkv(*up)
         assert "up --auth -- --auth off`" in failure
         assert "--restore-from" not in failure
-        raftkv("up", "-d", "--", "--auth", "off")
+        raftkv("up", "-d", "--auth", "--", "--auth", "off")
         raftkv("token", "create", "new", "--admin", "", "--out=new-token", *client)
         raftkv("down")
         (tmp_path / "new-token").replace(token)
-        assert "ready: 1 of 1" in raftkv("up", "-d")
+        assert "ready: 1 of 1" in raftkv("up", "-d", "--auth")
         assert raftkv("kv", "get", "hello", *client) == "world"
     finally:
         raftkv("down")

@@ -12,7 +12,7 @@ import os
 import secrets
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import IO, Final
 from uuid import UUID
@@ -65,7 +65,7 @@ class Source:
             raise
 
     def _rewind(self, position: int) -> None:
-        with self._lock:
+        with self._lock, suppress(ValueError):  # An interrupted caller may have closed the file.
             self._file.seek(position)
 
     async def blocks(self, digest: hashlib._Hash) -> AsyncIterator[bytes]:
