@@ -21,7 +21,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.phrases import counted
 
-SETUP_STEP = "store: setup"
+SETUP_STEP, CONTENT_STEP = "store: setup", "store: content"
 PROBE_OBJECTS = 4
 PROBE_BYTES = 4 << 20  # The size of each object.
 
@@ -165,7 +165,7 @@ def _objects_of(name: str) -> list[str]:
 
 
 def _content(bucket: Bucket) -> Check:
-    check_name, store = "store: content", BackupStore(bucket)
+    check_name, store = CONTENT_STEP, BackupStore(bucket)
     try:
         catalogues = [store.catalogue(cluster_id) for cluster_id in store.clusters()]
     except RaftkvError as error:

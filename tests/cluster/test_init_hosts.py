@@ -176,16 +176,15 @@ def test_a_remote_store_that_is_down_holds_up_only_a_new_member(tmp_path: Path) 
 
 
 @pytest.mark.soak
-def test_a_store_that_is_down_does_not_hold_up_one_of_several_members(tmp_path: Path) -> None:
+def test_a_store_that_is_down_does_not_keep_a_member_down(tmp_path: Path) -> None:
     with workstation(tmp_path, ["kv1", "kv2"]) as admin:
         admin.on("kv1", "install -d -o 840 /mnt/backup/kv")
         admin.run("raftkv init --dir prod --snapshots file:///mnt/backup/kv kv1.example.com kv2.example.com")
         admin.install(["kv1", "kv2"])
         admin.run("raftkv put hello world --timeout 1m")
-        admin.on("kv2", "chmod 0 /mnt/backup/kv && systemctl stop raftkv")
-        assert "warning: kv2 can't use its store" in admin.run("prod/kv2/install.sh")
-
-        admin.append("prod/kv2/raftkv.toml", "list_items_max = 500")
+        admin.on("kv2", "chmod 0 /mnt/backup/kv")
+        assert "wait until the store is back" in admin.run("prod/kv2/install.sh --force", code=2)
+        admin.on("kv2", "systemctl stop raftkv")
         assert "only down, add --force" in admin.run("prod/kv2/install.sh", code=2)
         admin.run("prod/kv2/install.sh --force && raftkv put hello again --timeout 1m")
         admin.append("prod/kv2/raftkv.toml", "no_such_setting = 1")
