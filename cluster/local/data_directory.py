@@ -113,7 +113,7 @@ def resolve_settings(
 
     Until a cluster has formed there, the arguments override the saved settings, and are saved in turn. After
     that, the members have recorded their addresses, so an argument that differs raises UsageError. Only
-    `auth` can change, while the nodes are stopped. The caller saves that once they are ready.
+    `auth` can change, while the nodes are stopped. The caller saves an opening once they are ready.
     """
     record = data_dir / "up.json"
     saved = _read_settings(record) or DEFAULT_SETTINGS
@@ -149,6 +149,8 @@ def resolve_settings(
             f"the cluster is running without {'--auth' if auth else '--no-auth'}. Stop it first, with "
             f"`{command_for('down', data_dir)}`."
         )
+    if chosen != saved and chosen.auth:
+        save_settings(data_dir, chosen)
     return chosen
 
 

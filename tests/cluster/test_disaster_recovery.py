@@ -126,6 +126,7 @@ def test_a_local_restore_requires_the_tokens_until_told_otherwise(port):  # noqa
     detach("--data-dir=new", "--no-auth")
     stop()
     advice = detach("--data-dir=new", "--auth", code=1).partition("rejects the administrator token")[2]
+    assert "rejects the administrator token" in detach("--data-dir=new", code=1)  # It is not open again.
     shutil.copy(DATA / "admin-token", "new")
     detach(*re.search(r"start it with `\S+ up (.*?)`", advice)[1].split())
     assert get(f"{url}/v1/kv/any").status == 401
