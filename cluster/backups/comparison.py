@@ -202,9 +202,7 @@ class RevertPlan:
     def keep_objects_whole(self) -> None:
         """Skips a replicated object whose newer segment is kept. Parts of two logs could not be loaded."""
         left = {key_text(key) for key, _ in self.skipped}
-        parts = {
-            write.key: write for write in self.writes if left and segment_key(key_text(write.key)) in left
-        }
+        parts = {each.key: each for each in self.writes if left and segment_key(key_text(each.key)) in left}
         for key, write in parts.items():
             self.counts["deleted" if write.is_deletion else "changed" if write.revision else "created"] -= 1
             self.skip(key, "its replicated object has been written since")

@@ -1,4 +1,4 @@
-"""Recognizes the keys with which clients hold locks and queue jobs. PURE.
+"""Recognizes the keys with which clients hold locks, queue jobs and replicate objects. PURE.
 
 A job has several keys with its ID. Whoever leaves out the job must leave out all of them, or they would apply
 to another job with that ID.

@@ -268,9 +268,8 @@ def _range_deletion(request: Request) -> DeleteRange:
     for name in ("start", "end"):
         if query.get(name) == b"":  # Usually, a script's variable is unset.
             raise BadRequest(f"query parameter {name}: it is empty; omit it to delete without that bound")
-    return DeleteRange(
-        query.get("start", b""), query.get("end"), bounded(request, "limit", "delete_keys_max")
-    )
+    limit = bounded(request, "limit", "delete_keys_max")
+    return DeleteRange(query.get("start", b""), query.get("end"), limit)
 
 
 async def export(request: Request) -> Streamed:
