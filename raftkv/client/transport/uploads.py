@@ -12,17 +12,18 @@ import os
 import secrets
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import IO, Final
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 import msgspec
 from msgspec.structs import replace
 
 from raftkv.client.durations import Duration
 from raftkv.client.encoding import idempotency_text
-from raftkv.client.responses import NO_STATUS, ClientError, OutcomeUnknown, Problem, Response
+from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
 from raftkv.client.retry import ATTEMPT_TIMED_OUT, Accept, Attempts, Fail
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
@@ -32,6 +33,8 @@ from raftkv.system.threads import in_thread
 STREAMED_BYTES_MIN: Final = (1 << 20) + 1  # A shorter value is sent as an ordinary request.
 READ_BYTES: Final = 1 << 20
 SEND_BYTES: Final = 256 << 10  # Progress is measured in these steps.
+# Where the value began in each file whose upload has not succeeded. A retry must not store only the rest.
+_UNFINISHED: Final[WeakKeyDictionary[IO[bytes], int | None]] = WeakKeyDictionary()
 
 
 class Source:
@@ -47,26 +50,23 @@ class Source:
         # Where the value begins in the file, or None for a pipe.
         self._start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
         self.is_repeatable = True  # This becomes False once a pipe is read beyond `head`.
+        with suppress(TypeError):  # Not every object can be a weak key.
+            if self._start and _UNFINISHED.get(file, self._start) != self._start:
+                raise ValueError("a failed call has read a part of the file. Seek back to its start first")
+            _UNFINISHED[file] = self._start
         self.head = self._read(STREAMED_BYTES_MIN)
+        if len(self.head) < STREAMED_BYTES_MIN:
+            self.finish()
         if self._start and not self.head:
             raise ValueError('the file is at its end. Call seek(0) first, or pass b"" for an empty value')
         self.size: int | None = len(self.head)
         if len(self.head) == STREAMED_BYTES_MIN:
             self.size = None if self._start is None else file.seek(0, os.SEEK_END) - self._start
 
-    @asynccontextmanager
-    async def rewinding_on_failure(self) -> AsyncIterator[None]:
-        """A repeated call would otherwise store only the rest of the file."""
-        try:
-            yield
-        except (ClientError, asyncio.CancelledError):
-            if self._start is not None:  # A pipe's read may never end.
-                await in_thread(partial(self._rewind, self._start))
-            raise
-
-    def _rewind(self, position: int) -> None:
-        with self._lock, suppress(ValueError):  # An interrupted caller may have closed the file.
-            self._file.seek(position)
+    def finish(self) -> None:
+        """Call this once no part of the file can be left over."""
+        with suppress(TypeError):
+            _UNFINISHED.pop(self._file, None)
 
     async def blocks(self, digest: hashlib._Hash) -> AsyncIterator[bytes]:
         """Yields the content and adds it to `digest`. Raises OSError if the file has shrunk."""
@@ -129,6 +129,7 @@ async def upload(
             step = attempts.responded(result)
             if isinstance(step, Accept):
                 attempt.check_digest(result)
+                source.finish()
                 return result
         else:
             record = attempts.lost if result.has_unknown_outcome else attempts.not_sent

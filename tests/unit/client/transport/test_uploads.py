@@ -163,14 +163,29 @@ async def test_a_file_that_shrinks_or_has_text_is_not_stored() -> None:
     assert len(cluster.attempts) == 1
 
 
-@pytest.mark.parametrize("then", [None, refusal(403, "forbidden")])
+@pytest.mark.parametrize("then", [None, refusal(403, "forbidden"), NEVER_S])
+@pytest.mark.parametrize("start", [0, 2])
 @in_virtual_time
-async def test_a_failed_upload_can_be_repeated_with_the_same_file(then) -> None:
-    file = io.BytesIO(b"header" + VALUE)
-    file.seek(len(b"header"))
-    with pytest.raises((Unavailable, BadRequest)):
-        await Cluster(Node(3, then)).client.put("a", file)
-    assert file.read() == VALUE
+async def test_the_rest_of_a_failed_upload_is_not_stored_as_the_value(then, start: int) -> None:
+    file = io.BytesIO(b"?" * start + VALUE)
+    file.seek(start)
+    with pytest.raises((Unavailable, BadRequest, TimeoutError)):
+        await asyncio.wait_for(Cluster(Node(3, then)).client.put("a", file), 1)
+    assert start < file.tell() < start + len(VALUE)
+    cluster = Cluster(Node(ALL, STORED))
+    with pytest.raises(ValueError, match="Seek back"):
+        await cluster.client.put("a", file)
+    file.seek(start)
+    await cluster.client.put("a", file)
+    file.seek(1)  # After a success, any position is deliberate.
+    assert uploads.Source(file).size == start + len(VALUE) - 1
+
+
+def test_a_file_need_not_be_hashable() -> None:
+    class Unhashable(io.BytesIO):
+        __hash__ = None
+
+    assert uploads.Source(Unhashable(b"a")).head == b"a"
 
 
 @in_virtual_time
@@ -181,11 +196,3 @@ async def test_a_file_at_its_end_is_not_stored_as_an_empty_value() -> None:
     with pytest.raises(ValueError, match=r"seek\(0\)"):
         await cluster.client.put("a", file)
     assert not cluster.attempts
-
-
-@in_virtual_time
-async def test_a_cancelled_upload_can_be_repeated_with_the_same_file() -> None:
-    file = io.BytesIO(VALUE)
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(Cluster(Node(3, NEVER_S)).client.put("a", file), 1)
-    assert file.read() == VALUE
