@@ -140,9 +140,10 @@ def test_an_import_does_not_mix_two_states_of_a_replicated_object(client, option
     count(client, 150)
     rejected = load(option)
     assert (rejected.returncode, "object exists" in rejected.stderr, count(client, 0)) == (2, True, 155)
-    assert (
-        run_text(*shlex.split(re.search("or run: raftkv (.*)", rejected.stderr)[1]), "--yes").returncode == 0
-    )
+    assert "delete this key and all of app/visits/{log,checkpoints}/" in rejected.stderr
+    client.delete("app/visits/segment")
+    for folder in ("log", "checkpoints"):
+        client.delete_prefix(f"app/visits/{folder}/")
     assert (load(option).returncode, count(client, 0)) == (0, 5)
 
 

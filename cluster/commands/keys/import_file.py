@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -261,8 +260,8 @@ class FileImport:
         for _, key, old, new in await self._changes(client, iterate(probes.values())) if probes else ():
             if old and new and old.digest != new.digest and key == segment_key(key):
                 rejected.add(key)
-                delete = shlex.join(["raftkv", "kv", "del", "--prefix", key.removesuffix("segment")])
-                self._reject(f"{key}: this replicated object exists. Use another --prefix, or run: {delete}")
+                keys = f"this key and all of {key.removesuffix('segment')}{{log,checkpoints}}/"
+                self._reject(f"{key}: this replicated object exists. Use another --prefix, or delete {keys}")
             elif old and new and old.digest != new.digest:
                 with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
                     if await item_or_none(client, f"{key.rsplit('/', 2)[0]}/last"):
