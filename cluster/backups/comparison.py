@@ -200,8 +200,8 @@ class RevertPlan:
         return sorted(puts.intersection(job_key(key) for key in left if job_key(key, "attempts") not in puts))
 
     def keep_objects_whole(self) -> None:
-        """Skips a replicated object whose newer segment is kept. Parts of two logs could not be loaded."""
-        left = {key_text(key) for key, _ in self.skipped}
+        """Skips all keys of a replicated object if one is skipped. Parts of two logs could not be loaded."""
+        left = {segment_key(key_text(key)) for key, _ in self.skipped} - {None}
         parts = {each.key: each for each in self.writes if left and segment_key(key_text(each.key)) in left}
         for key, write in parts.items():
             self.counts["deleted" if write.is_deletion else "changed" if write.revision else "created"] -= 1

@@ -186,3 +186,12 @@ def test_the_undo_of_a_move_keeps_the_only_copy_of_an_object(client) -> None:
     revision = client.revision()
     undone = run_text(*shlex.split(json.loads(moved.stdout)["undo"])[1:])
     assert (undone.returncode, "only copy" in undone.stderr, client.revision()) == (2, True, revision)
+
+
+def test_the_undo_of_an_import_keeps_an_object_that_has_been_used_since(client) -> None:
+    count(client, 5)
+    export("ndjson")
+    client.delete_prefix("app/visits/")
+    undo = json.loads(load("-o", "json").stdout)["undo"]
+    count(client, 1)
+    assert (run_text(*shlex.split(undo)[1:]).returncode, count(client, 0)) == (0, 6)
