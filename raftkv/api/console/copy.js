@@ -16,7 +16,7 @@ import { bytesOf, print } from './values.js';
 const TTL_MS_MIN = 100; // the shortest that a node accepts
 const LISTED_KEYS_MAX = 1000; // Beyond these, only the transaction's comparisons find a key that exists.
 const COMPACTED = 'These values have been compacted, but may still be in a backup.';
-const OF_JOB_OR_OBJECT = /\/(taken|log)\/\d{12}/;
+const OF_JOB_OR_OBJECT = /\/(taken|log)\/0\d{11}/;
 const SPLITS = 'A queue or a replicated object could be restored only in part, which the console cannot check.';
 
 /** The work needs more than one transaction, or the command line for another `cause`. Nothing was written. */
