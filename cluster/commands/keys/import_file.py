@@ -260,8 +260,8 @@ class FileImport:
         for _, key, old, new in await self._changes(client, iterate(probes.values())) if probes else ():
             if old and new and old.digest != new.digest and key == segment_key(key):
                 rejected.add(key)
-                keys = f"this key and all of {key.removesuffix('segment')}{{log,checkpoints}}/"
-                self._reject(f"{key}: this replicated object exists. Use another --prefix, or delete {keys}")
+                parts = f"this key and all of {key.removesuffix('segment')}{{log,checkpoints}}/"
+                self._reject(f"{key}: this replicated object exists. Use another --prefix, or delete {parts}")
             elif old and new and old.digest != new.digest:
                 with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
                     if await item_or_none(client, f"{key.rsplit('/', 2)[0]}/last"):
