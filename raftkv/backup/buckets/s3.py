@@ -34,6 +34,7 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 import boto3
+import botocore.session
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
@@ -307,6 +308,7 @@ class _Connection:
         self._bucket = bucket
         self._lock = threading.Lock()  # guards `_clients`
         self._clients: dict[int, Any] = {}  # One boto3 client for each timeout multiplier.
+        self._loader: Any = None
         self._refused_at: float | None = None  # Since when the server has refused connections.
 
     def close(self) -> None:
@@ -361,7 +363,11 @@ class _Connection:
     def _connected(self, factor: int = 1) -> Any:
         with self._lock:
             if factor not in self._clients:
-                self._clients[factor] = boto3.session.Session().client("s3", config=_config(factor))
+                core = botocore.session.Session()  # Without the first one's loader, each would cost 5 MB.
+                self._loader = self._loader or core.get_component("data_loader")
+                core.register_component("data_loader", self._loader)
+                session = boto3.session.Session(botocore_session=core)
+                self._clients[factor] = session.client("s3", config=_config(factor))
             return self._clients[factor]
 
 

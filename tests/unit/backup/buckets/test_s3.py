@@ -67,7 +67,7 @@ def client() -> Client:
 
 @pytest.fixture
 def bucket(client: Client, monkeypatch: pytest.MonkeyPatch) -> s3.S3Bucket:
-    monkeypatch.setattr(s3.boto3.session, "Session", lambda: Mock(**{"client.return_value": client}))
+    monkeypatch.setattr(s3.boto3.session, "Session", lambda **_: Mock(**{"client.return_value": client}))
     monkeypatch.setattr(s3, "RETRY_S", -1)
     return s3.S3Bucket.at("s3://backups/prod")
 
@@ -144,9 +144,24 @@ def test_a_swap_that_is_refused_without_a_conflict_is_an_error(client, bucket, m
         bucket.swap("a", b"2", version)
 
 
+def test_reconnecting_does_not_load_the_service_model_again(monkeypatch) -> None:
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "test")
+    connection, models = s3._Connection("s3://backups/prod", "backups"), []
+
+    def reject(client) -> None:
+        models.append(client.meta.service_model.metadata)
+        raise RuntimeError("the credentials have expired")
+
+    for _ in range(2):
+        with pytest.raises(StoreUnavailable):
+            connection.request(reject)
+    assert models[0] is models[1]
+
+
 def test_an_endpoint_that_is_no_url_is_explained(bucket: s3.S3Bucket, monkeypatch) -> None:
     error = ValueError("Invalid endpoint: example")
-    monkeypatch.setattr(s3.boto3.session, "Session", lambda: Mock(**{"client.side_effect": error}))
+    monkeypatch.setattr(s3.boto3.session, "Session", lambda **_: Mock(**{"client.side_effect": error}))
 
     with pytest.raises(StoreUnavailable, match="is not a URL"):
         bucket.load("a")

@@ -186,7 +186,7 @@ def test_a_large_upload_to_s3_gets_longer_timeouts(monkeypatch: pytest.MonkeyPat
         timeouts.append((config.connect_timeout, config.read_timeout))
         return SimpleNamespace(put_object=lambda **_: {"ETag": "version"})
 
-    monkeypatch.setattr(s3.boto3.session, "Session", lambda: SimpleNamespace(client=client))
+    monkeypatch.setattr(s3.boto3.session, "Session", lambda **_: SimpleNamespace(client=client))
     bucket = s3.S3Bucket.at("s3://backups")
     for size in (100, 200, 2 << 20):
         bucket.create("name", bytes(size))
