@@ -32,6 +32,7 @@ from raftkv.client import Client, ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.config import unless_none
 from raftkv.restore.locations import store_url
+from raftkv.system.cgroups import yield_to_oom_killer
 from raftkv.system.units import readable_size
 
 NODE_SECONDS = 5.0  # the timeout for each node
@@ -82,6 +83,7 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
     Node checks cover quorum, peer connectivity, clock skew, round-trip times, versions, alarms, fsync
     latency, CPU, disk space, memory, open files, certificates and quotas.
     """
+    yield_to_oom_killer()  # It may run in a node's container.
     if store is None and data_dir is None and endpoints is None:
         endpoints = tuple(DEFAULT_HOSTS.split(","))  # Without a scheme, they use https if TLS is configured.
     failed = False

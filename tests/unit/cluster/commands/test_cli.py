@@ -734,12 +734,14 @@ def test_a_store_that_is_down_has_its_own_exit_code(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has an OOM score")
-def test_a_backup_command_is_killed_before_the_node_beside_it() -> None:
+@pytest.mark.parametrize("words", [["backup", "verify", "--help"], ["doctor", "--store=store"]])
+def test_a_command_is_killed_before_the_node_beside_it(words, tmp_path: Path) -> None:
     program = (
-        "from cluster.cli import cli; cli(['backup', 'verify', '--help'], standalone_mode=False); "
-        "print(open('/proc/self/oom_score_adj').read())"
+        "import atexit; from cluster.cli import cli; "
+        "atexit.register(lambda: print(open('/proc/self/oom_score_adj').read())); cli()"
     )
-    assert subprocess.check_output([sys.executable, "-c", program]).split()[-1] == b"1000"
+    done = subprocess.run([sys.executable, "-c", program, *words], cwd=tmp_path, capture_output=True)
+    assert done.stdout.split()[-1] == b"1000"
 
 
 def test_serve_explains_an_invalid_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
