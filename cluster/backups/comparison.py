@@ -151,10 +151,6 @@ class RevertPlan:
     delays: set[str] = field(default_factory=set)  # the delays of jobs that differ between the two states
     renames: dict[Key, Key] = field(default_factory=dict)  # Maps the source of a rename to its destination.
 
-    @property
-    def leased(self) -> int:
-        return len(self.leased_keys)
-
     def add(self, current: Iterable[Item], restored: Iterable[Item]) -> None:
         """Adds a range of keys, given their current items and the items to revert to."""
         for difference in differences(current, restored):

@@ -147,7 +147,7 @@ class _Prune:
             written=outcome.written - outcome.deleted,
             deleted=outcome.deleted,
             unchanged=unchanged,
-            left_alone=outcome.skipped + plan.leased,
+            left_alone=outcome.skipped + len(plan.leased_keys),
             refused=outcome.rejected,
             atomic=outcome.is_atomic,
             seconds=round(time.monotonic() - started_at, 3),

@@ -220,5 +220,5 @@ def _print_plan(plan: RevertPlan) -> None:
     if len(plan.writes) > len(plan.examples):
         click.echo(f"… and {len(plan.writes) - len(plan.examples)} more", err=True)
     counts = ", ".join(f"{count} {kind}" for kind, count in plan.counts.items())
-    leased = f"; {plan.leased} with a lease are left alone" if plan.leased else ""
+    leased = f"; {len(plan.leased_keys)} with a lease are left alone" if plan.leased_keys else ""
     click.echo(f"{counts}{leased}", err=True)

@@ -80,7 +80,7 @@ def test_a_plan_leaves_keys_with_a_lease_alone() -> None:
     now = [item(b"lock", b"me", lease=5), item(b"mine", b"1"), item(b"new", b"1", lease=6)]
     past_state = [item(b"gone", b"1", lease=4), item(b"lock", b"you"), item(b"mine", b"2", lease=3)]
     plan = planned(now, past_state)
-    assert (plan.writes, plan.leased) == ([], 4)
+    assert (plan.writes, len(plan.leased_keys)) == ([], 4)
 
 
 def test_a_plan_for_missing_keys_changes_and_deletes_nothing() -> None:
