@@ -445,6 +445,7 @@ def test_a_cluster_of_two_restarts_without_force(tmp_path: Path) -> None:
 def test_a_restore_takes_credentials_from_the_callers_environment(tmp_path: Path) -> None:
     with workstation(tmp_path, ["kv1"]) as admin:
         admin.run("raftkv init --dir prod kv1.example.com && cp -r prod/kv1 hosts/kv1/var/folder")
+        admin.append("hosts/kv1/var/folder/raftkv.toml", 'snapshots = "none"')
         admin.on("kv1", "openssl rand -hex 32 > /var/key && chown 840 /var/key && chmod 600 /var/key")
         admin.append(
             "prod/kv1/raftkv.toml", 'snapshots = "file:///mnt/backup"', 'backup_key_file = "/var/key"'

@@ -734,7 +734,7 @@ def test_a_store_that_is_down_has_its_own_exit_code(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has an OOM score")
-@pytest.mark.parametrize("words", [["backup", "verify", "--help"], ["doctor", "--store=store"]])
+@pytest.mark.parametrize("words", [["backup", "verify", "--help"], ["doctor", "--data-dir=."]])
 def test_a_command_is_killed_before_the_node_beside_it(words, tmp_path: Path) -> None:
     program = (
         "import atexit; from cluster.cli import cli; "
