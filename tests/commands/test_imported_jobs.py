@@ -195,3 +195,12 @@ def test_the_undo_of_an_import_keeps_an_object_that_has_been_used_since(client) 
     undo = json.loads(load("-o", "json").stdout)["undo"]
     count(client, 1)
     assert (run_text(*shlex.split(undo)[1:]).returncode, count(client, 0)) == (0, 6)
+
+
+def test_a_deleted_checkpoint_returns_to_an_object_that_has_been_used_since(client) -> None:
+    count(client, 150)
+    before = client.revision()
+    count(client, 1)
+    assert client.delete_prefix("app/visits/checkpoints/").deleted
+    done = run_text("kv", "revert", "--only-missing", f"--to-revision={before}", "--prefix=app/", "--yes")
+    assert (done.returncode, count(client, 0)) == (0, 151)
