@@ -140,10 +140,11 @@ def test_an_import_does_not_mix_two_states_of_a_replicated_object(client, option
     count(client, 150)
     rejected = load(option)
     assert (rejected.returncode, "object exists" in rejected.stderr, count(client, 0)) == (2, True, 155)
-    assert "delete this key and all of app/visits/{log,checkpoints}/" in rejected.stderr
-    client.delete("app/visits/segment")
+    assert "delete app/visits/log/, app/visits/checkpoints/ and then this key" in rejected.stderr
     for folder in ("log", "checkpoints"):
         client.delete_prefix(f"app/visits/{folder}/")
+        assert load(option).returncode == 2
+    client.delete("app/visits/segment")
     assert (load(option).returncode, count(client, 0)) == (0, 5)
 
 

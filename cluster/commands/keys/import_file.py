@@ -260,7 +260,7 @@ class FileImport:
         for _, key, old, new in await self._changes(client, iterate(probes.values())) if probes else ():
             if old and new and old.digest != new.digest and key == segment_key(key):
                 rejected.add(key)
-                parts = f"this key and all of {key.removesuffix('segment')}{{log,checkpoints}}/"
+                parts = f"{(top := key.removesuffix('segment'))}log/, {top}checkpoints/ and then this key"
                 self._reject(f"{key}: this replicated object exists. Use another --prefix, or delete {parts}")
             elif old and new and old.digest != new.digest:
                 with suppress(BadRequest):  # Keys that only look like jobs have no counter beside them.
