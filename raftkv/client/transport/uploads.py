@@ -14,6 +14,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import IO, Final
 from uuid import UUID
 from weakref import WeakKeyDictionary
@@ -33,8 +34,9 @@ from raftkv.system.threads import in_thread
 STREAMED_BYTES_MIN: Final = (1 << 20) + 1  # A shorter value is sent as an ordinary request.
 READ_BYTES: Final = 1 << 20
 SEND_BYTES: Final = 256 << 10  # Progress is measured in these steps.
-# Where the value began in each file whose upload has not succeeded. A retry must not store only the rest.
-_UNFINISHED: Final[WeakKeyDictionary[IO[bytes], int | None]] = WeakKeyDictionary()
+# What the calls that have read a file share. A cancelled call's read may still hold the `lock`. `start` is
+# where the value began in an upload that has not succeeded, whose retry must not store only the rest.
+_USES: Final[WeakKeyDictionary[IO[bytes], SimpleNamespace]] = WeakKeyDictionary()
 
 
 class Source:
@@ -46,27 +48,24 @@ class Source:
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        self._lock = threading.Lock()  # A failed attempt's read may still be running.
-        # Where the value begins in the file, or None for a pipe.
-        self._start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
-        self.is_repeatable = True  # This becomes False once a pipe is read beyond `head`.
+        self.use = first = SimpleNamespace(lock=threading.Lock(), start=None)
         with suppress(TypeError):  # Not every object can be a weak key.
-            if self._start and _UNFINISHED.get(file, self._start) != self._start:
-                raise ValueError("a failed call has read a part of the file. Seek back to its start first")
-            _UNFINISHED[file] = self._start
-        self.head = self._read(STREAMED_BYTES_MIN)
-        if len(self.head) < STREAMED_BYTES_MIN:
-            self.finish()
-        if self._start and not self.head:
-            raise ValueError('the file is at its end. Call seek(0) first, or pass b"" for an empty value')
-        self.size: int | None = len(self.head)
-        if len(self.head) == STREAMED_BYTES_MIN:
-            self.size = None if self._start is None else file.seek(0, os.SEEK_END) - self._start
-
-    def finish(self) -> None:
-        """Call this once no part of the file can be left over."""
-        with suppress(TypeError):
-            _UNFINISHED.pop(self._file, None)
+            self.use = _USES.setdefault(file, first)
+        self.is_repeatable = True  # This becomes False once a pipe is read beyond `head`.
+        can_seek = hasattr(file, "seekable") and file.seekable()
+        if not can_seek and self.use is not first:
+            raise ValueError("an earlier call has read from this pipe. Open it again")
+        with self.use.lock:
+            self._start = start = file.tell() if can_seek else None  # where the value begins in the file
+            if start and self.use.start not in (None, start):
+                raise ValueError("a failed call has read a part of the file. Seek to its start first")
+            self.head = self._read(STREAMED_BYTES_MIN)
+            if start and not self.head:
+                raise ValueError('the file is at its end. Call seek(0) first, or pass b"" for an empty value')
+            self.size: int | None = len(self.head)
+            self.use.start = start if len(self.head) == STREAMED_BYTES_MIN else None
+            if len(self.head) == STREAMED_BYTES_MIN:
+                self.size = None if start is None else file.seek(0, os.SEEK_END) - start
 
     async def blocks(self, digest: hashlib._Hash) -> AsyncIterator[bytes]:
         """Yields the content and adds it to `digest`. Raises OSError if the file has shrunk."""
@@ -77,7 +76,7 @@ class Source:
             self.is_repeatable = self.size is not None
 
     def _read_at(self, offset: int, digest: hashlib._Hash) -> bytes:
-        with self._lock:
+        with self.use.lock:
             if offset == 0:
                 block = self.head
             elif self._start is None or self.size is None:  # a pipe
@@ -129,7 +128,7 @@ async def upload(
             step = attempts.responded(result)
             if isinstance(step, Accept):
                 attempt.check_digest(result)
-                source.finish()
+                source.use.start = None
                 return result
         else:
             record = attempts.lost if result.has_unknown_outcome else attempts.not_sent

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import io
 from collections.abc import Callable
 from typing import NamedTuple
@@ -173,7 +174,7 @@ async def test_the_rest_of_a_failed_upload_is_not_stored_as_the_value(then, star
         await asyncio.wait_for(Cluster(Node(3, then)).client.put("a", file), 1)
     assert start < file.tell() < start + len(VALUE)
     cluster = Cluster(Node(ALL, STORED))
-    with pytest.raises(ValueError, match="Seek back"):
+    with pytest.raises(ValueError, match="Seek to its start"):
         await cluster.client.put("a", file)
     file.seek(start)
     await cluster.client.put("a", file)
@@ -196,3 +197,25 @@ async def test_a_file_at_its_end_is_not_stored_as_an_empty_value() -> None:
     with pytest.raises(ValueError, match=r"seek\(0\)"):
         await cluster.client.put("a", file)
     assert not cluster.attempts
+
+
+@pytest.mark.parametrize("content", [b"a", VALUE])
+def test_what_is_left_of_a_pipe_is_not_stored_as_the_value(content: bytes) -> None:
+    pipe = Pipe(content)
+    assert content.startswith(uploads.Source(pipe).head)
+    with pytest.raises(ValueError, match="Open it again"):
+        uploads.Source(pipe)
+
+
+def test_a_cancelled_call_that_is_still_reading_excludes_the_next() -> None:
+    class Observed(io.BytesIO):
+        def read(self, size: int = -1) -> bytes:
+            locks.append(uploads._USES[self].lock)
+            assert locks[-1].locked()
+            return super().read(size)
+
+    file, locks = Observed(VALUE), []
+    for _ in range(2):
+        file.seek(0)
+        uploads.Source(file)._read_at(4, hashlib.sha256())
+    assert len(set(locks)) == 1
