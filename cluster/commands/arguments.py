@@ -22,7 +22,7 @@ from raftkv.system.durations import Unit, format_duration, parse_duration
 # Matches `/run/key`, `./key`, `~/key` and `conf/app.json`.
 _PATH = re.compile(r"(~|\.{0,2})/[\w./-]+|[\w./-]*\.[a-z]{2,4}")
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
+AnyCommand = TypeVar("AnyCommand", bound=Callable[..., Any])
 
 
 class Number(click.IntRange):
@@ -87,7 +87,7 @@ class Duration(click.FloatRange):
         return "" if self.max is None else f"at most {format_duration(self.max, self._unit)}"
 
 
-def prefix_option(*names: str, help: str, may_be_empty: bool = True) -> Callable[[_Command], _Command]:
+def prefix_option(*names: str, help: str, may_be_empty: bool = True) -> Callable[[AnyCommand], AnyCommand]:
     """Adds `--prefix`. Click would keep only the last of several, and the user would miss the other keys."""
 
     def only(ctx: click.Context, option: click.Parameter, given: tuple[str, ...]) -> str | None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Mapping
+from typing import Any
 
 import click
 
+from cluster.commands.arguments import AnyCommand
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
@@ -21,7 +22,6 @@ _HELP_BY_ACCESS = {
     "admin": "Allow reading, writing and token management for this prefix. The empty prefix ('') also allows "
     "managing members, leadership and snapshots.",
 }
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 @click.group(
@@ -40,7 +40,7 @@ def role() -> None:
     """
 
 
-def grant_options(command: _Command) -> _Command:
+def grant_options(command: AnyCommand) -> AnyCommand:
     """Adds `--read`, `--write` and `--admin`. The command passes their values to `grants_of`."""
     for access, help in reversed(_HELP_BY_ACCESS.items()):  # The option that is added last is listed first.
         command = click.option(f"--{access}", multiple=True, metavar="PREFIX", help=help)(command)

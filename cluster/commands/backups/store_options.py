@@ -16,11 +16,11 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
-from cluster.commands.arguments import Number
+from cluster.commands.arguments import AnyCommand, Number
 from cluster.commands.exit_codes import (
     EXIT_NOT_FOUND,
     EXIT_OTHER,
@@ -46,9 +46,6 @@ from raftkv.restore.locations import local_path, store_url
 from raftkv.restore.restore import open_store
 from raftkv.storage.encryption import DiskKeys
 from raftkv.storage.snapshot.codec import cluster_of
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
-
 
 # The keys under which click's context holds the options for `backup_keys` and `disk_keys`.
 _KEY_FILE = "raftkv.backup_key_file"
@@ -77,8 +74,8 @@ class LocalDirectory(click.Path):
 
 
 def store_option(
-    command: _Command, flags: Sequence[str] = ("--from", "--store"), *, required: bool = True
-) -> _Command:
+    command: AnyCommand, flags: Sequence[str] = ("--from", "--store"), *, required: bool = True
+) -> AnyCommand:
     """Adds the store option, passed to the command as `url`, and `backup_key_option`."""
     return click.option(
         *flags,
