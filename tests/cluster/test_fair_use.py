@@ -12,7 +12,7 @@ import select
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -158,9 +158,12 @@ def test_invalid_tokens_do_not_lock_out_valid_ones(
 
 def test_incomplete_bodies_are_evicted(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
     token = admin.create_token("drip", [("write", "w/")])["token"]
-    slow = [held.enter_context(connect(cluster, "n1")) for _ in range(2 * MEMORY_BYTES_MAX // len(MIB))]
-    for sock in slow:
-        sock.sendall(request("PUT /v1/kv/w/a", token, f"Content-Length: {len(MIB)}") + MIB[:-1])
+    slow = []
+    for _ in range(2 * MEMORY_BYTES_MAX // len(MIB)):
+        sock = held.enter_context(connect(cluster, "n1"))
+        with suppress(ConnectionError):  # The node may evict a body that is still being sent.
+            sock.sendall(request("PUT /v1/kv/w/a", token, f"Content-Length: {len(MIB)}") + MIB[:-1])
+            slow.append(sock)
     refused, _, _ = select.select(slow, [], [], HANG_S)
     assert refused[0].recv(12) == b"HTTP/1.1 429"
     assert send(cluster, "n1", "PUT /v1/kv/whole", body=MIB)[0] in (200, 201)
