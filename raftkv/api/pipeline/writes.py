@@ -122,7 +122,7 @@ def prepare(
     if type(command) is not Put:  # Every release supports a plain put, and it names no lease.
         if (level := command.level) > LEVEL_MIN:
             check_level(request, level)
-        for lease in set(command.leases()):
+        for lease in set(command.leases()) if is_checked else ():
             permit_lease(request, lease)
     return command if key is None else _under_key(request, command, key, extra, requested, ttl_ms)
 
