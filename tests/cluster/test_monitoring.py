@@ -239,7 +239,10 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
         (group,) = prometheus.get("/api/v1/rules")["groups"]
         assert [rule["name"] for rule in group["rules"]] == [rule["alert"] for rule in RULES]
         assert {rule["name"]: rule["lastError"] for rule in group["rules"] if rule["health"] != "ok"} == {}
-        assert [rule["name"] for rule in group["rules"] if rule["state"] == "firing"] == []
+        firing = {rule["name"] for rule in group["rules"] if rule["state"] == "firing"}
+        # On a busy machine, a drill outlasts two of these short intervals. test_alerts.py tests lateness.
+        assert firing <= {"RaftkvDrillFailing"}
+        assert [status["drill"]["error"] for status in nodes.statuses().values()] == [""] * 3
     finally:
         prometheus.close()
 
