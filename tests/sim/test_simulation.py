@@ -39,6 +39,12 @@ def test_no_seed_violates_an_invariant_during_membership_changes(nodes: int, sta
         assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
+def test_members_that_need_three_snapshots_in_a_row_catch_up() -> None:
+    result = simulate("--members", "--nodes", "5", "--start", "764998185", "--seeds", "1")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_no_read_under_a_lease_is_stale() -> None:
     result = simulate("--read-lease", "--seeds", "20")
 
