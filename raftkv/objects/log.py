@@ -396,7 +396,7 @@ class LogParser:
         if [int(match["segment"]) for match in entries] != [segment]:
             raise self._rewritten()
         order = values.get(_order_key(segment))
-        if order and len(order.split()) != length + 1:
+        if order is None or (order and len(order.split()) != length + 1):
             raise self._rewritten()
         (key,) = entries
         return self._entry(segment, key["id"], values[key.string], self._origins_in(values))

@@ -794,3 +794,15 @@ async def test_a_revert_stops_running_replicas(
             await step()
     async with Process(client) as again:
         assert await again.ticks.inc() == kept + 1
+
+
+async def test_an_entry_that_its_segment_does_not_list_stops_replicas(client: Client, caplog) -> None:
+    process = await Process(client).__aenter__()
+    await process.ticks.inc()
+    (entry,) = [item async for item in client.list("app/log/000000000001/")]
+    await client.put(entry.key + "0", entry.value)
+    await until(lambda: "replica_stopped" in caplog.text)
+    with pytest.raises(ReplicaError, match="changed from outside"):
+        await process.__aexit__()
+    async with Process(client) as again:
+        assert await again.ticks.inc() == 2
