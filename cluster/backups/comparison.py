@@ -196,18 +196,14 @@ class RevertPlan:
         return sorted(puts.intersection(job_key(key) for key in left if job_key(key, "attempts") not in puts))
 
     def keep_objects_whole(self) -> None:
-        """Parts of two logs could not be loaded. So a replicated object of which a key is skipped only gets
-        its missing keys back, and only if the same segment is open."""
-        left = {key_text(key) for key, _ in self.skipped}
-        used, skipped = set(map(segment_key, left)) - {None}, set[Key]()
-        for write in self.writes if used else ():
-            if segment_key(key_text(write.key)) in (used if write.revision else left):
-                skipped.add(write.key)
-                kind: Kind = "deleted" if write.is_deletion else "changed" if write.revision else "created"
-                self.counts[kind] -= 1
-                self.skip(write.key, "its replicated object has been written since")
-        self.writes = [write for write in self.writes if write.key not in skipped]
-        self.examples = [each for each in self.examples if each.key not in skipped]
+        """Skips all keys of a replicated object if one is skipped. Parts of two logs could not be loaded."""
+        left = {segment_key(key_text(key)) for key, _ in self.skipped} - {None}
+        parts = {each.key: each for each in self.writes if left and segment_key(key_text(each.key)) in left}
+        for key, write in parts.items():
+            self.counts["deleted" if write.is_deletion else "changed" if write.revision else "created"] -= 1
+            self.skip(key, "its replicated object has been written since")
+        self.writes = [write for write in self.writes if write.key not in parts]
+        self.examples = [each for each in self.examples if each.key not in parts]
 
     def phases(self, *, deleting_last: bool) -> Phases:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.

@@ -155,9 +155,10 @@ def test_a_key_that_only_looks_like_an_objects_is_overwritten(client) -> None:
     assert (load().returncode, client.get("app/anna/segment").value) == (0, b"1")
 
 
+@pytest.mark.parametrize("calls", [5, 150])  # with one segment, and with a checkpoint
 @pytest.mark.parametrize("how", ["--undo", "--only-missing --to-revision"])
-def test_a_revert_does_not_mix_two_logs_of_a_replicated_object(client, how) -> None:
-    count(client, 150)
+def test_a_revert_does_not_mix_two_logs_of_a_replicated_object(client, how, calls) -> None:
+    count(client, calls)
     before = client.put("app/color", "red").revision
     others = sum(not item.key.startswith("app/visits/") for item in client.list("app/"))
     deleted = client.delete_prefix("app/").revision
@@ -168,7 +169,7 @@ def test_a_revert_does_not_mix_two_logs_of_a_replicated_object(client, how) -> N
     assert (done.returncode, "object has been written" in done.stderr, count(client, 0)) == (0, True, 1)
     assert f"\n{others} created, 0 changed, 0 deleted" in done.stderr
     assert run_text(*revert, "--to-revision", str(before), "--prefix=app/visits/").returncode == 0
-    assert (count(client, 0), client.get("app/color").value) == (150, b"red")
+    assert (count(client, 0), client.get("app/color").value) == (calls, b"red")
 
 
 def test_a_healthy_object_does_not_stop_the_return_of_a_deleted_key(client) -> None:
@@ -203,5 +204,5 @@ def test_a_deleted_checkpoint_returns_to_an_object_that_has_been_used_since(clie
     before = client.revision()
     count(client, 1)
     assert client.delete_prefix("app/visits/checkpoints/").deleted
-    done = run_text("kv", "revert", "--only-missing", f"--to-revision={before}", "--prefix=app/", "--yes")
+    done = run_text("kv", "revert", f"--to-revision={before}", "--prefix=app/visits/checkpoints/", "--yes")
     assert (done.returncode, count(client, 0)) == (0, 151)
