@@ -5,7 +5,7 @@
 #
 #   --ssh       connect to this destination instead of the member's host, and save it for later runs
 #   --local     install on this machine
-#   --force     continue even if the cluster would lose quorum, or the store of a stopped node is down
+#   --force     continue even if the cluster would lose quorum, or its store is down or full
 #   --restore   first restore the backup into the empty data directory, passing OPTIONS to raftkv backup restore
 #   --recover   recover from a loss of quorum as a single-member cluster, passing OPTIONS to raftkv cluster recover
 #   --drill     only test a restore with this host's settings, passing OPTIONS to raftkv backup drill
@@ -26,11 +26,14 @@ force=no
 remember=no
 set_aside=no
 unless_ready=no
+for argument do # Errors advise adding --force, so it may also follow OPTIONS.
+    shift
+    if [ "$argument" = --force ]; then force=yes; else set -- "$@" "$argument"; fi
+done
 while [ $# -gt 0 ]; do
     case $1 in
         --ssh) destination=${2:?--ssh needs USER@HOST}; remember=yes; shift 2 ;;
         --local) destination=; shift ;;
-        --force) force=yes; shift ;;
         --restore)
             [ $# -ge 2 ] || fail "--restore needs a new cluster id, the same on every host: openssl rand -hex 16"
             break
