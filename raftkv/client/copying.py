@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, TypeAlias, get_args
 
-from raftkv.client.claims import is_claim, is_delay, is_job_key, job_key
+from raftkv.client.claims import is_claim, is_delay, is_job_key, job_key, segment_key
 from raftkv.client.coordination import Coordination
 from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after, transaction
 from raftkv.client.durations import seconds_text
@@ -214,7 +214,7 @@ class _Copy:
                 if not step.add(pair, operations_max, self._limits["body_bytes_max"]):
                     return None
         # A job's attempts sort before it, so only a second pass can skip them with it.
-        return None if any(self._counts.is_of_skipped_job(pair.source.key) for pair in step.pairs) else step
+        return None if any(self._counts.belongs_to_skipped(pair.source.key) for pair in step.pairs) else step
 
     async def _run_in_steps(
         self, headroom: Headroom, dry_run: bool, on_progress: Callable[[int, int], None]
@@ -343,9 +343,10 @@ class _Copy:
         omits_claim = self._prefix and not self._moves and self._is_claim(source)
         if source.key.endswith("/last"):
             counts.queues.add(source.key.removesuffix("/last"))
-        is_skipped = counts.is_of_skipped_job(source.key)
+        is_skipped = counts.belongs_to_skipped(source.key)
         if omits_claim or is_skipped or (self._existing == "skip" and pair.existing and not pair.is_copied):
             counts.skipped.add(source.key)
+            counts.skipped_objects.update(filter(None, [segment_key(source.key)]))
         elif pair.is_copied and not self._moves:
             counts.unchanged += 1
         elif (conflict := self._conflict(pair)) is None:
@@ -382,8 +383,9 @@ class _Copy:
         """Returns the number of keys written. A TaskGroup would wrap errors in an ExceptionGroup."""
         passes = [_is_delay, self._follows_delays] if self._counts.has_delays else [self._follows_delays]
         done, counts = 0, _Counts(is_writing=True)
-        # A skipped job's other keys may come before it.
+        # The other keys of a skipped job or object may come first.
         counts.skipped, counts.queues = self._counts.skipped, self._counts.queues
+        counts.skipped_objects = self._counts.skipped_objects
         on_progress(done)
         in_flight: deque[asyncio.Task[int]] = deque()
 
@@ -504,10 +506,13 @@ class _Counts:
         self.has_delays = False
         self.unchanged = 0
         self.skipped: set[str] = set()
+        self.skipped_objects: set[str] = set()  # Parts of two logs could not be loaded.
         self.queues: set[str] = set()  # Keys that only look like jobs have no counter beside them.
         self.conflicts: list[str] = []
 
-    def is_of_skipped_job(self, key: str) -> bool:
+    def belongs_to_skipped(self, key: str) -> bool:
+        if self.skipped_objects and segment_key(key) in self.skipped_objects:
+            return True
         return bool(self.skipped) and job_key(key) in self.skipped and key.rsplit("/", 2)[0] in self.queues
 
 

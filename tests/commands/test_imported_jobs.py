@@ -206,3 +206,16 @@ def test_a_deleted_checkpoint_returns_to_an_object_that_has_been_used_since(clie
     assert client.delete_prefix("app/visits/checkpoints/").deleted
     done = run_text("kv", "revert", f"--to-revision={before}", "--prefix=app/visits/checkpoints/", "--yes")
     assert (done.returncode, count(client, 0)) == (0, 151)
+
+
+@pytest.mark.parametrize("command", ["cp", "mv"])
+@pytest.mark.parametrize(("source", "destination"), [(3, 5), (150, 5), (5, 150)])
+def test_a_copy_skips_an_existing_object_as_a_whole(client, command, source, destination) -> None:
+    count(client, source)
+    client.put("app/color", "red")
+    client.move("app/", "from/", prefix=True)
+    count(client, destination)
+    before = [item.key for item in client.list("app/visits/")]
+    assert run_text("kv", command, "--prefix", "from/", "app/", "--skip-existing").returncode == 0
+    assert {item.key for item in client.list("app/visits/")} <= set(before)
+    assert (count(client, 0), client.get("app/color").value) == (destination, b"red")
