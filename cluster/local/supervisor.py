@@ -149,12 +149,10 @@ class NodeSupervisor:
     def _why_token_is_rejected(self) -> str:
         if not self._cluster.auth:
             return f"It has tokens. {_auth_choices(self._cluster)}"
-        token, up = _quoted(self._cluster.token_path), command_for("up", self._cluster.data_dir)
         return (
             "It rejects the administrator token, because it has other tokens already, as after a restore. "
-            f"Copy one to {token}, and start it with `{up} --auth` and any --auto-restore. If you have none, "
-            f"first start it with `{up} --auth -- --auth off`, run `raftkv token create NAME --admin '' "
-            f"--out FILE`, and move FILE there. To serve every key without a token, use `{up} --no-auth`."
+            f"{_auth_choices(self._cluster)} If you have no token, start it with `--auth -- --auth off`, run "
+            "`raftkv token create NAME --admin '' --out FILE`, stop it, and use FILE."
         )
 
     def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:
@@ -418,7 +416,8 @@ def _auth_choices(cluster: LocalCluster) -> str:
     token, up = _quoted(cluster.token_path), command_for("up", cluster.data_dir)
     return (
         f"To require them, copy one of its administrator tokens to {token}, and start it with `{up} --auth`. "
-        f"To serve every key without a token, use `{up} --no-auth`."
+        f"To serve every key without a token, use `{up} --no-auth`. Either way, repeat any --snapshots, "
+        "--backup-key-file, --auto-restore and options after `--`."
     )
 
 

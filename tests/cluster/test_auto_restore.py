@@ -196,10 +196,12 @@ def test_up_warns_that_a_restore_needs_the_token_and_says_how_to_replace_it(tmp_
         raftkv("down")
         shutil.rmtree(token.parent)
         failure = raftkv(*up)
-        assert "up --auth -- --auth off`" in failure
+        assert "`--auth -- --auth off`" in failure
         assert "--restore-from" not in failure
         raftkv("up", "-d", "--auth", "--", "--auth", "off")
         raftkv("token", "create", "new", "--admin", "", "--out=new-token", *client)
+        assert "all its nodes are ready" in raftkv("up", "-d", "--auth", "--", "--auth", "off")
+        assert "running, but not with --auth." in raftkv("up", "-d", "--auth")
         raftkv("down")
         (tmp_path / "new-token").replace(token)
         assert "ready: 1 of 1" in raftkv("up", "-d", "--auth")

@@ -450,6 +450,8 @@ def _wait_for_running(
         and not has_offloaded_values(data_dir)
     ):
         missing.append("--no-snapshots")
+    if cluster.auth and re.search(" --auth[ =]off ", commands) and not re.search("--auth[ =]", str(wanted)):
+        missing.append("--auth")
     if missing:
         raise click.ClickException(
             f"the cluster is already running, but not with {' '.join(missing)}. Stop it first, with "
