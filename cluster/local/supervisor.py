@@ -247,7 +247,7 @@ def cause_of(code: int) -> str:
 
 
 def end_of_log(cluster: LocalCluster, name: str) -> str:
-    lines = cluster.last_log_lines(name, count=8, only_last_run=True)
+    lines = cluster.last_log_lines(name, count=12, only_last_run=True)
     return "\n    ".join([f"{cluster.log_path(name)} ends:", *lines])
 
 

@@ -241,7 +241,7 @@ def test_missing_admin_token_is_requested(tmp_path: Path, monkeypatch: pytest.Mo
 def test_node_that_refuses_to_run_is_not_restarted(tmp_path: Path) -> None:
     """The end of its log is printed. Here the node rejects a flag that was passed to every node."""
     base = find_base_port(1)
-    with Up(tmp_path / "data", "--nodes", "1", "--base-port", str(base), "--", "--no-such-flag") as up:
+    with Up(tmp_path / "data", "--nodes", "1", "--base-port", str(base), "--", "--bogus") as up:
         assert up.process.wait(HANG_S) == 1
     assert "n1 FAILED (exit code 2)" in up.printed
     assert "No such option" in up.printed
