@@ -532,15 +532,18 @@ def test_a_rejected_undo_lists_every_value_that_force_would_discard(client) -> N
     assert [number for number in range(6) if f"'b/{number}', moved from 'a/{number}'" in message] == [1, 2, 5]
 
 
-@pytest.mark.parametrize("chosen_by", ["variable", "context"])
+@pytest.mark.parametrize("chosen_by", ["variable", "variable with a password", "context"])
 def test_a_printed_undo_reaches_its_cluster_from_another_shell(client, tmp_path, monkeypatch, chosen_by):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     if chosen_by == "context":
         run_text("context", "add", "own", "--endpoints", os.environ["RAFTKV_ENDPOINTS"])
         monkeypatch.delenv("RAFTKV_ENDPOINTS")
         assert run_text("context", "use", "own").returncode == 0
+    elif chosen_by == "variable with a password":
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", os.environ["RAFTKV_ENDPOINTS"].replace("//", "//me:hunter2@"))
     client.put("shell/key", "value")
     undo = json.loads(run_text("kv", "del", "--prefix=shell/", "--yes", "-o", "json").stdout)["undo"]
+    assert "hunter2" not in undo
     with Node(data_dir=tmp_path / "other") as other:
         monkeypatch.setenv("RAFTKV_ENDPOINTS", other.url)
         assert run_text(*shlex.split(undo)[1:]).returncode == 0
