@@ -23,7 +23,7 @@ from pysyncobj.batteries import (
 )
 
 from raftkv.access.secret import new_token
-from raftkv.client import Client, OutcomeUnknown, Problem, Unavailable
+from raftkv.client import Client, OutcomeUnknown, Problem, Put, Unavailable
 from raftkv.client.transport.requests import Request
 from raftkv.objects import CallFailed, Replica, ReplicaError, replica
 from raftkv.objects.log import Log
@@ -380,7 +380,8 @@ async def test_an_entry_that_cannot_be_applied_stops_the_replica(
 ) -> None:
     async def application() -> None:
         async with replicated_object(client, ReplCounter()):
-            await client.put("app/log/000000000001/x", "calls/1\n" + line)
+            ids = "app/log/000000000001"
+            await client.txn([], [Put(ids, "x "), Put(f"{ids}/x", "calls/1\n" + line)])
             await asyncio.Future()
 
     with pytest.raises(ReplicaError, match=message):
