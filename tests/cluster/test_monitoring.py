@@ -20,7 +20,7 @@ from raftkv.client import Put, SyncClient
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from tests.cluster.prometheus import Prometheus
 from tests.support.local_cluster import LocalCluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import HANG_S, wait_until
 from tests.unit.cluster.alert_rules import MONITORING, RULES
 
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
@@ -242,6 +242,7 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
         firing = {rule["name"] for rule in group["rules"] if rule["state"] == "firing"}
         # On a busy machine, a drill outlasts two of these short intervals. test_alerts.py tests lateness.
         assert firing <= {"RaftkvDrillFailing"}
+        prometheus.wait("changes(raftkv_drill_succeeded_timestamp_seconds[1h]) > 0", HANG_S)
         assert [status["drill"]["error"] for status in nodes.statuses().values()] == [""] * 3
     finally:
         prometheus.close()
