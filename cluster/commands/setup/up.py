@@ -433,9 +433,8 @@ def _wait_for_running(
     for name in cluster.names:
         while cluster.get(name, "/readyz").status != 200:
             waited = time.monotonic() - started
-            has_failed = waited > RESTART_DELAYS_SECONDS[-1] + STUCK_SECONDS and name not in nodes_in(
-                data_dir
-            )
+            is_overdue = waited > RESTART_DELAYS_SECONDS[-1] + STUCK_SECONDS
+            has_failed = is_overdue and name not in nodes_in(data_dir)
             if has_failed or waited > READY_TIMEOUT_SECONDS or not supervisors_in(data_dir):
                 raise click.ClickException(
                     f"the cluster was started earlier, but {name} is not ready. {end_of_log(cluster, name)}"
@@ -444,11 +443,8 @@ def _wait_for_running(
     commands = " ".join(f"{node.command} " for node in nodes_in(data_dir).values())
     wanted = [" ".join(words) for words in wanted_options if words]
     missing = [option for option in wanted if f" {option} " not in commands]
-    if (
-        no_snapshots
-        and re.search(f" --snapshots[ =](?!{NONE} )", commands)
-        and not has_offloaded_values(data_dir)
-    ):
+    has_store = re.search(f" --snapshots[ =](?!{NONE} )", commands)
+    if no_snapshots and has_store and not has_offloaded_values(data_dir):
         missing.append("--no-snapshots")
     if cluster.auth and re.search(" --auth[ =]off ", commands) and not re.search("--auth[ =]", str(wanted)):
         missing.append("--auth")
