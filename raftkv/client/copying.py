@@ -175,6 +175,7 @@ class _Copy:
         self._start_revision = 0  # A destination with a higher revision was written concurrently.
         self._revision = 0  # It includes all writes so far.
         self._counts = _Counts()
+        self._skipped = _Skipped()
 
     async def run(self, dry_run: bool, on_progress: Callable[[int, int], None]) -> Copied:
         limits = (await requests_of(self._client).read("/v1/limits")).json()["limits"]
@@ -183,6 +184,9 @@ class _Copy:
             headroom = await Headroom.read(self._client)
             revision = await self._check_permissions()
             self._start_revision, self._revision = self._start_revision or revision, revision
+            if self._prefix and self._existing == "skip":  # A skipped key's relatives may sort before it.
+                async for _pair in self._pairs(_Counts()):
+                    pass
             try:
                 step = await self._as_single_step(revision)
             except Compacted:
@@ -213,8 +217,7 @@ class _Copy:
                     return None
                 if not step.add(pair, operations_max, self._limits["body_bytes_max"]):
                     return None
-        # A job's attempts sort before it, so only a second pass can skip them with it.
-        return None if any(self._counts.belongs_to_skipped(pair.source.key) for pair in step.pairs) else step
+        return step
 
     async def _run_in_steps(
         self, headroom: Headroom, dry_run: bool, on_progress: Callable[[int, int], None]
@@ -237,9 +240,7 @@ class _Copy:
         # passed their position.
         if self._moves and self._prefix:
             left = self._client.list(self._source, keys_only=True)
-            self._counts.conflicts += [
-                item.key async for item in left if item.key not in self._counts.skipped
-            ]
+            self._counts.conflicts += [item.key async for item in left if item.key not in self._skipped.keys]
         if self._counts.conflicts and not self._prefix:
             detail = f"{self._source!r} or {self._destination!r} was changed concurrently; check both keys"
             raise _error("precondition_failed", detail)
@@ -253,7 +254,7 @@ class _Copy:
     def _result(self, keys: int, *, atomic: bool) -> Copied:
         counts = self._counts
         conflicts = tuple(sorted(set(counts.conflicts), key=key_bytes))
-        return Copied(keys, counts.unchanged, len(counts.skipped), conflicts, atomic, self._revision)
+        return Copied(keys, counts.unchanged, len(self._skipped.keys), conflicts, atomic, self._revision)
 
     async def _check_permissions(self) -> int:
         """Checks write permissions, and returns the current revision. Read permissions are checked when the
@@ -341,12 +342,12 @@ class _Copy:
         source, counts = pair.source, self._counts
         counts.has_delays |= _is_delay(source)
         omits_claim = self._prefix and not self._moves and self._is_claim(source)
-        if source.key.endswith("/last"):
-            counts.queues.add(source.key.removesuffix("/last"))
-        is_skipped = counts.belongs_to_skipped(source.key)
+        if source.key.endswith(("/last", "/segment")):
+            self._skipped.counters.add(source.key)
+        is_skipped = self._skipped.keys and self._skipped.has_relative_of(source.key)
         if omits_claim or is_skipped or (self._existing == "skip" and pair.existing and not pair.is_copied):
-            counts.skipped.add(source.key)
-            counts.skipped_objects.update(filter(None, [segment_key(source.key)]))
+            self._skipped.keys.add(source.key)
+            self._skipped.segments.add(segment_key(source.key))
         elif pair.is_copied and not self._moves:
             counts.unchanged += 1
         elif (conflict := self._conflict(pair)) is None:
@@ -383,9 +384,6 @@ class _Copy:
         """Returns the number of keys written. A TaskGroup would wrap errors in an ExceptionGroup."""
         passes = [_is_delay, self._follows_delays] if self._counts.has_delays else [self._follows_delays]
         done, counts = 0, _Counts(is_writing=True)
-        # The other keys of a skipped job or object may come first.
-        counts.skipped, counts.queues = self._counts.skipped, self._counts.queues
-        counts.skipped_objects = self._counts.skipped_objects
         on_progress(done)
         in_flight: deque[asyncio.Task[int]] = deque()
 
@@ -505,15 +503,21 @@ class _Counts:
         self.is_writing = is_writing
         self.has_delays = False
         self.unchanged = 0
-        self.skipped: set[str] = set()
-        self.skipped_objects: set[str] = set()  # Parts of two logs could not be loaded.
-        self.queues: set[str] = set()  # Keys that only look like jobs have no counter beside them.
         self.conflicts: list[str] = []
 
-    def belongs_to_skipped(self, key: str) -> bool:
-        if self.skipped_objects and segment_key(key) in self.skipped_objects:
-            return True
-        return bool(self.skipped) and job_key(key) in self.skipped and key.rsplit("/", 2)[0] in self.queues
+
+class _Skipped:
+    """The source keys that any pass has skipped. A job or a replicated object is skipped as a whole."""
+
+    def __init__(self) -> None:
+        self.keys: set[str] = set()
+        self.segments: set[str | None] = set()  # the `segment_key` of each
+        self.counters: set[str] = set()  # Keys that only look like a job's or an object's have none.
+
+    def has_relative_of(self, key: str) -> bool:
+        if segment := segment_key(key):
+            return segment in self.segments and segment in self.counters
+        return job_key(key) in self.keys and f"{key.rsplit('/', 2)[0]}/last" in self.counters
 
 
 class _Destinations:

@@ -212,10 +212,24 @@ def test_a_deleted_checkpoint_returns_to_an_object_that_has_been_used_since(clie
 @pytest.mark.parametrize(("source", "destination"), [(3, 5), (150, 5), (5, 150)])
 def test_a_copy_skips_an_existing_object_as_a_whole(client, command, source, destination) -> None:
     count(client, source)
-    client.put("app/color", "red")
-    client.move("app/", "from/", prefix=True)
+    client.put("from/new", "red")
+    client.move("app/visits/", "from/visits/", prefix=True)
     count(client, destination)
     before = [item.key for item in client.list("app/visits/")]
-    assert run_text("kv", command, "--prefix", "from/", "app/", "--skip-existing").returncode == 0
+    words = ("kv", command, "--prefix", "from/", "app/", "--skip-existing", "-o", "json")
+    planned, done = (json.loads(run_text(*words, *extra).stdout) for extra in (["--dry-run"], []))
+    assert (planned["keys"], done["keys"], done["skipped"], done["atomic"]) == (
+        1,
+        1,
+        planned["skipped"],
+        True,
+    )
     assert {item.key for item in client.list("app/visits/")} <= set(before)
-    assert (count(client, 0), client.get("app/color").value) == (destination, b"red")
+    assert (count(client, 0), client.get("app/new").value) == (destination, b"red")
+
+
+def test_a_copy_skips_no_key_that_only_looks_like_a_skipped_objects(client) -> None:
+    for key in ("from/log/000000000001", "from/log/000000000002", "copy/log/000000000002"):
+        client.put(key, key[:4])
+    assert run_text("kv", "cp", "--prefix", "from/", "copy/", "--skip-existing").returncode == 0
+    assert [item.value for item in client.list("copy/")] == [b"from", b"copy"]
