@@ -5,7 +5,7 @@
 #
 #   --ssh       connect to this destination instead of the member's host, and save it for later runs
 #   --local     install on this machine
-#   --force     continue even if the cluster would lose quorum, or its store is down or full
+#   --force     continue even if the cluster would lose quorum, or the store of a stopped node is down
 #   --restore   first restore the backup into the empty data directory, passing OPTIONS to raftkv backup restore
 #   --recover   recover from a loss of quorum as a single-member cluster, passing OPTIONS to raftkv cluster recover
 #   --drill     only test a restore with this host's settings, passing OPTIONS to raftkv backup drill

@@ -16,12 +16,12 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from cluster.diagnosis.check import Check
-from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.bucket import Bucket, is_full
 from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.phrases import counted
 
-SETUP_STEP, CONTENT_STEP = "store: setup", "store: content"
+SETUP_STEP, SPACE_STEP, CONTENT_STEP = "store: setup", "store: space", "store: content"
 PROBE_OBJECTS = 4
 PROBE_BYTES = 4 << 20  # The size of each object.
 
@@ -60,7 +60,7 @@ def _attempt(title: str, step: Callable[[], str]) -> Check:
     try:
         return Check(title, "ok", step())
     except RaftkvError as error:
-        return Check(title, "fail", str(error))
+        return Check(SPACE_STEP if is_full(error) else title, "fail", str(error))
 
 
 def check_bucket_settings(url: str) -> Iterator[Check]:

@@ -183,14 +183,12 @@ def test_a_store_that_is_down_does_not_keep_a_member_down(tmp_path: Path) -> Non
         admin.install(["kv1", "kv2"])
         admin.run("raftkv put hello world --timeout 1m")
         admin.on("kv2", "chmod 0 /mnt/backup/kv")
-        admin.append("prod/kv2/raftkv.toml", 'backup_window = "1h"')
-        for state in ("start", "stop"):
-            admin.on("kv2", f"systemctl {state} raftkv")
-            assert "only down or full, add --force" in admin.run("prod/kv2/install.sh", code=2)
-            admin.run("prod/kv2/install.sh --force && raftkv put hello again --timeout 1m")
-            admin.on("kv2", "grep backup_window /etc/raftkv/raftkv.toml")
+        assert "wait until the store is back" in admin.run("prod/kv2/install.sh --force", code=2)
+        admin.on("kv2", "systemctl stop raftkv")
+        assert "only down, add --force" in admin.run("prod/kv2/install.sh", code=2)
         restore = f"prod/kv2/install.sh --restore {'ab' * 16} --cluster '' --force"
-        assert "kv2 is running" in admin.run(restore, code=2)  # It has passed the check of the store.
+        assert "warning: kv2 can't use its store" in admin.run(f"! {restore}")
+        admin.run("prod/kv2/install.sh --force && raftkv put hello again --timeout 1m")
         admin.append("prod/kv2/raftkv.toml", "no_such_setting = 1")
         assert "Correct kv2's folder" in admin.run("prod/kv2/install.sh --force", code=2)
 

@@ -24,6 +24,7 @@ from raftkv.api.wire.problems import TABLE
 from raftkv.client import Client
 from raftkv.client.responses import transient
 from raftkv.client.waiting import on_retry
+from raftkv.errors import StoreUnavailable
 from tests.unit.cluster.commands.running import node, run, run_against, terminal
 from tests.unit.cluster.statuses import single_node_status
 from tests.unit.fake_node import Drop, Reply, Word, problem, written
@@ -731,6 +732,19 @@ def test_a_store_that_is_down_has_its_own_exit_code(tmp_path: Path, monkeypatch:
     assert run(*words, f"--data-dir={tmp_path}/file/data", down).exit_code == 2
     monkeypatch.setitem(sys.modules, "rados", None)
     assert run(*words, f"--data-dir={tmp_path}/data", "--snapshots=rados://pool/space").exit_code == 2
+
+
+def test_a_full_store_does_not_hold_up_new_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write(*_: object) -> None:
+        raise StoreUnavailable("the store is full", reason="full")
+
+    monkeypatch.setenv("RAFTKV_SECRET", "0123456789abcdef")
+    monkeypatch.setattr("raftkv.backup.buckets.directory.DirectoryBucket.write", write)
+    words = ["serve", "--check-storage", "--name=n1", "--member=n1=h:1,http://h:2"]
+    checked = run(*words, f"--data-dir={tmp_path}/data", f"--snapshots={tmp_path.as_uri()}")
+    assert (checked.exit_code, "warning: the store is full" in checked.stderr) == (0, True)
+    examined = run("doctor", f"--data-dir={tmp_path}", f"--snapshots={tmp_path.as_uri()}")
+    assert (examined.exit_code, "store: space" in examined.stdout) == (1, True), examined.output
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has an OOM score")
