@@ -180,13 +180,13 @@ class _Copy:
     async def run(self, dry_run: bool, on_progress: Callable[[int, int], None]) -> Copied:
         limits = (await requests_of(self._client).read("/v1/limits")).json()["limits"]
         self._limits = {limit["name"]: limit["value"] for limit in limits}
+        if self._prefix and self._existing == "skip":  # A skipped key's relatives may sort before it.
+            async for _pair in self._pairs(_Counts()):
+                pass
         for _ in range(ATTEMPTS_MAX):
             headroom = await Headroom.read(self._client)
             revision = await self._check_permissions()
             self._start_revision, self._revision = self._start_revision or revision, revision
-            if self._prefix and self._existing == "skip":  # A skipped key's relatives may sort before it.
-                async for _pair in self._pairs(_Counts()):
-                    pass
             try:
                 step = await self._as_single_step(revision)
             except Compacted:
@@ -347,7 +347,7 @@ class _Copy:
         is_skipped = self._skipped.keys and self._skipped.has_relative_of(source.key)
         if omits_claim or is_skipped or (self._existing == "skip" and pair.existing and not pair.is_copied):
             self._skipped.keys.add(source.key)
-            self._skipped.segments.add(segment_key(source.key))
+            self._skipped.needed_counters.add(_counter_of(source.key))
         elif pair.is_copied and not self._moves:
             counts.unchanged += 1
         elif (conflict := self._conflict(pair)) is None:
@@ -511,13 +511,17 @@ class _Skipped:
 
     def __init__(self) -> None:
         self.keys: set[str] = set()
-        self.segments: set[str | None] = set()  # the `segment_key` of each
         self.counters: set[str] = set()  # Keys that only look like a job's or an object's have none.
+        self.needed_counters: set[str | None] = set()  # They stay with the skipped keys.
 
     def has_relative_of(self, key: str) -> bool:
-        if segment := segment_key(key):
-            return segment in self.segments and segment in self.counters
-        return job_key(key) in self.keys and f"{key.rsplit('/', 2)[0]}/last" in self.counters
+        if job := job_key(key):
+            return job in self.keys and _counter_of(job) in self.counters
+        return (counter := segment_key(key) or key) in self.needed_counters and counter in self.counters
+
+
+def _counter_of(key: str) -> str | None:
+    return f"{key.rsplit('/', 2)[0]}/last" if is_job_key(key) else segment_key(key)
 
 
 class _Destinations:

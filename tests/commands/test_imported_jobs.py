@@ -233,3 +233,12 @@ def test_a_copy_skips_no_key_that_only_looks_like_a_skipped_objects(client) -> N
         client.put(key, key[:4])
     assert run_text("kv", "cp", "--prefix", "from/", "copy/", "--skip-existing").returncode == 0
     assert [item.value for item in client.list("copy/")] == [b"from", b"copy"]
+
+
+def test_a_repeated_move_leaves_a_skipped_job_its_attempts(client) -> None:
+    client.put(f"from/attempts/{client.queue('from').put('skipped'):012}", "9")
+    client.queue("copy").put("own")
+    for _ in range(2):
+        assert run_text("kv", "mv", "--prefix", "from/", "copy/", "--skip-existing").returncode == 0
+    found = [(job.value, job.attempts) for name in ("from", "copy") for job in client.queue(name).jobs()]
+    assert found == [(b"skipped", 9), (b"own", 0)]
