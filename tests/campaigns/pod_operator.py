@@ -182,12 +182,12 @@ class PodOperator(Operator):
 
     def lose_all_volumes(self):
         self.delete_all_volumes()
+        self.until("kubectl logs kv-raftkv-0 | grep 'has a backup of cluster'")
         self.recover("Restore cluster")
 
     def delete_all_volumes(self):
         self.break_volumes(0, 1, 2)
         self.run("kubectl delete pvc/data-kv-raftkv-{0,1,2} pod/kv-raftkv-{0,1,2}")
-        self.until("kubectl logs kv-raftkv-0 | grep 'has a backup of cluster'")
 
     def roll_back_volumes(self):
         volumes = " ".join(str(self.volume(f"data-kv-raftkv-{ordinal}")) for ordinal in range(3))
