@@ -17,7 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv.config.load import Config
-from raftkv.embedded.loop import is_numeric, listeners_of
+from raftkv.embedded.loop import listeners_of
+from raftkv.net.resolver import is_numeric
 from raftkv.node.peers.identity import DATA_DIRECTORIES
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +12,7 @@ from typing import Any, Final
 import uvloop
 
 from raftkv.config.load import Config
+from raftkv.net.resolver import is_numeric
 from raftkv.system.threads import DaemonExecutor
 
 THREADS_MAX: Final = 8  # for the short jobs that a node takes off its event loop
@@ -39,14 +39,6 @@ def runner_for(config: Config) -> Iterator[asyncio.Runner]:
 def listeners_of(config: Config) -> list[tuple[str, int]]:
     addresses = (config.api, *config.extra_api, config.raft, config.ops_listen)
     return [address for address in addresses if address is not None]
-
-
-def is_numeric(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 class _Loop(uvloop.Loop):

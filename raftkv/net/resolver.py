@@ -68,7 +68,7 @@ class Resolver:
 
     async def resolve(self, host: str, port: int = 0, family: int = socket.AF_UNSPEC) -> list[Address]:
         """Raises OSError."""
-        addresses = lookup(host) if _is_numeric(host) else await self._addresses(host)
+        addresses = lookup(host) if is_numeric(host) else await self._addresses(host)
         return [
             {**address, "port": port}
             for address in addresses
@@ -77,7 +77,7 @@ class Resolver:
 
     async def learn(self, host: str, timeout_s: float) -> None:
         """Waits for a host's first lookup, for a caller that can't repeat `resolve`. Never raises."""
-        if not _is_numeric(host) and host not in self._last:
+        if not is_numeric(host) and host not in self._last:
             await wait_for_any((self._in_flight.get(host) or self._start_lookup(host),), timeout_s)
 
     async def close(self) -> None:
@@ -131,7 +131,7 @@ class Resolver:
             self._last[host] = outcome
 
 
-def _is_numeric(host: str) -> bool:
+def is_numeric(host: str) -> bool:
     """Returns whether `host` is an IP address, which needs no name server."""
     try:
         ipaddress.ip_address(host)
