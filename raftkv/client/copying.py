@@ -217,7 +217,8 @@ class _Copy:
                     return None
                 if not step.add(pair, operations_max, self._limits["body_bytes_max"]):
                     return None
-        return step
+        # A relative that the destination has only just gained needs another pass.
+        return None if any(self._skipped.has_relative_of(pair.source.key) for pair in step.pairs) else step
 
     async def _run_in_steps(
         self, headroom: Headroom, dry_run: bool, on_progress: Callable[[int, int], None]
@@ -347,7 +348,7 @@ class _Copy:
         is_skipped = self._skipped.keys and self._skipped.has_relative_of(source.key)
         if omits_claim or is_skipped or (self._existing == "skip" and pair.existing and not pair.is_copied):
             self._skipped.keys.add(source.key)
-            self._skipped.needed_counters.add(_counter_of(source.key))
+            self._skipped.needed_counters.add((_counter_of if self._moves else segment_key)(source.key))
         elif pair.is_copied and not self._moves:
             counts.unchanged += 1
         elif (conflict := self._conflict(pair)) is None:

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.client import SyncClient
+from raftkv.embedded import Node
 from raftkv.objects import ReplCounter, Replica
 from tests.cluster.commands import run_bytes, run_text
 from tests.commands.imports import assert_rejected, client, export, load, shared_node
@@ -241,4 +243,23 @@ def test_a_repeated_move_leaves_a_skipped_job_its_attempts(client) -> None:
     for _ in range(2):
         assert run_text("kv", "mv", "--prefix", "from/", "copy/", "--skip-existing").returncode == 0
     found = [(job.value, job.attempts) for name in ("from", "copy") for job in client.queue(name).jobs()]
+    assert found == [(b"skipped", 9), (b"own", 0)]
+
+
+def test_a_copy_that_skips_a_job_still_creates_a_missing_counter(client) -> None:
+    client.put(f"copy/jobs/{client.queue('from').put('skipped'):012}", "own")
+    client.copy("from/", "copy/", prefix=True, existing="skip")
+    assert client.get("copy/last").value == client.get("from/last").value
+
+
+def test_an_atomic_move_skips_the_attempts_of_a_job_whose_id_is_taken_meanwhile(tmp_path) -> None:
+    with Node(data_dir=tmp_path) as node, SyncClient(node.url) as client:
+        client.put(f"from/attempts/{client.queue('from').put('skipped'):012}", "9")
+
+        def take_the_id(*_: object) -> None:
+            if not list(node.client.list("copy/")):
+                node.client.queue("copy").put("own")
+
+        client.move("from/", "copy/", prefix=True, existing="skip", on_check=take_the_id)
+        found = [(job.value, job.attempts) for name in ("from", "copy") for job in client.queue(name).jobs()]
     assert found == [(b"skipped", 9), (b"own", 0)]
