@@ -123,6 +123,8 @@ def holds_for(compare: Compare | RangeCompare, stored: Record | None, machine: M
     expected: bytes | bool | int | Decimal = compare.value
     actual: bytes | bool | int | Decimal
     match compare.target:
+        case "mod_revision":  # the most common one
+            actual = 0 if stored is None else record.mod_revision(stored)
         case "value":
             if stored is None or not isinstance(expected, bytes):
                 return operator == "!="
@@ -142,8 +144,6 @@ def holds_for(compare: Compare | RangeCompare, stored: Record | None, machine: M
             actual = stored is not None
         case "create_revision":
             actual = 0 if stored is None else record.create_revision(stored)
-        case "mod_revision":
-            actual = 0 if stored is None else record.mod_revision(stored)
         case "version":
             actual = 0 if stored is None else record.version(stored)
         case "lease":

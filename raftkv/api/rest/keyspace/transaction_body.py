@@ -388,8 +388,8 @@ def _compares_numbers(operator: CompareOperator, value: bytes | int, level: int)
 def _expected_value(body: CompareBody, at: str) -> bytes | bool | int:
     """Returns the value to compare the target with, in the target's type."""
     expected: object = body.value
-    if not isinstance(body.base64, UnsetType):
-        if body.target != "value" or not isinstance(body.value, UnsetType):
+    if body.base64 is not UNSET:
+        if body.target != "value" or body.value is not UNSET:
             raise BadRequest(f"{at}.base64: replaces value, and is valid only for target value")
         return decode_base64(body.base64, at + ".base64")
     if body.target == "value":
@@ -412,7 +412,7 @@ def _expected_value(body: CompareBody, at: str) -> bytes | bool | int:
         if body.op not in ("==", "!="):
             raise BadRequest(f"{at}.op: must be == or != for target exists, not {body.op}")
         return expected
-    if isinstance(expected, bool) or not isinstance(expected, int) or not 0 <= expected <= INTEGER_MAX:
+    if type(expected) is not int or not 0 <= expected <= INTEGER_MAX:
         raise BadRequest(
             f"{at}.value: must be an integer from 0 to {INTEGER_MAX} for target {body.target}, not "
             f"{_describe(expected)}"

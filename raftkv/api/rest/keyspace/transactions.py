@@ -40,7 +40,7 @@ def _decode(request: Request) -> Write:
     if len(body) > limits.body_bytes_max:
         raise body_too_large(limits, len(body))
     level = request.pipeline.service.consensus.leadership.level  # Two properties would cost a call each.
-    command = parse_transaction(body, limits, level, is_old_client=OLD_CLIENT in request.headers)
+    command = parse_transaction(body, limits, level, is_old_client=OLD_CLIENT in request.head.headers)
     return Write(command, partial(_encode, command), len(body))
 
 
