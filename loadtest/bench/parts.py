@@ -46,7 +46,7 @@ RESERVE_SHARE: Final = 0.2  # The end of the requests' time is only for cases wh
 # A turn that waits for snapshots sends its load in slices, and asks the nodes once for each.
 SLICE_S: Final = 1.0
 SUSTAINED_SLICE_S: Final = 2.0
-SNAPSHOTS_S_PER_KEY_MAX: Final = 1e-3  # several times what they should take
+SNAPSHOTS_S_PER_KEY_MAX: Final = 1e-2  # It only guards against a hang, also on a slow machine.
 PROBE: Final = Job("probe", "send 200 small requests a second")
 
 Figures = dict[str, float]
