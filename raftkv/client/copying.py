@@ -181,6 +181,7 @@ class _Copy:
         limits = (await requests_of(self._client).read("/v1/limits")).json()["limits"]
         self._limits = {limit["name"]: limit["value"] for limit in limits}
         if self._prefix and self._existing == "skip":  # A skipped key's relatives may sort before it.
+            await self._check_permissions()
             async for _pair in self._pairs(_Counts()):
                 pass
         for _ in range(ATTEMPTS_MAX):
