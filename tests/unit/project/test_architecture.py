@@ -83,6 +83,7 @@ PARTS = {
         "client",
         "config",
         "errors",
+        "net.resolver",
         "node.peers.identity",
         "service.resources",
         "server.node",
