@@ -15,8 +15,11 @@ attempt() {
 
 # Retries for a minute, also after a dropped connection, which `curl --retry` does not.
 ask() {
-  local word reply input='' deadline=$(($(date +%s) + 60))
-  for word; do [ "$word" != @- ] || input=$(base64); done # Each attempt needs the piped body.
+  local word previous='' reply input='' deadline=$(($(date +%s) + 60))
+  for word; do # Each attempt needs the piped body.
+    case "$previous $word" in *@- | *T\ - | *' -T-' | '--upload-file -' | */dev/stdin) input=$(base64) && break ;; esac
+    previous=$word
+  done
   until reply=$(printf %s "$input" | base64 -d | attempt "$@"); do
     case $(printf %s "$reply" | jq -r 'select(.retryable == false or .code == "lock_held").code' 2>/dev/null) in
       precondition_failed | lock_held | lock_lost | lease_not_found) return 1 ;;

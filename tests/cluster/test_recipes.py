@@ -158,11 +158,20 @@ async def test_a_proxys_page_starts_no_job(page: bytes) -> None:
     assert done.stdout == "skipped\n"
 
 
-async def test_a_retry_sends_the_piped_body_again() -> None:
-    script = 'printf "one\\n\\n" | send -X PUT --data-binary @- "$api/kv/config"'
+@pytest.mark.parametrize("body", ["--data-binary @-", "--data-binary @/dev/stdin", "-T -", "--upload-file -"])
+async def test_a_retry_sends_the_piped_body_again(body: str) -> None:
+    unchunked = "-H Expect: -H Transfer-Encoding: -H 'Content-Length: 5'"  # for the fake node
+    script = f'printf "one\\n\\n" | send -X PUT {unchunked} {body} "$api/kv/config"'
     async with FakeNode(Reply(502, b"Bad Gateway", is_from_node=False), Reply(200, b"{}")) as proxy:
         await asyncio.to_thread(run_functions, script, {"api": f"{proxy.url}/v1"})
     assert [each.body for each in proxy.requests] == [b"one\n\n"] * 2
+
+
+async def test_a_request_without_a_piped_body_leaves_the_input_of_a_loop() -> None:
+    script = 'printf "a\\nb\\n" | while read -r name; do send -X PUT -d - -o - "$api/kv/$name"; done'
+    async with FakeNode(Reply(200, b"{}"), Reply(200, b"{}")) as node:
+        await asyncio.to_thread(run_functions, script, {"api": f"{node.url}/v1"})
+    assert [each.body for each in node.requests] == [b"-"] * 2
 
 
 def run_functions(script: str, variables: dict[str, str], *arguments: str) -> subprocess.CompletedProcess:
