@@ -15,6 +15,8 @@ from contextlib import suppress
 from types import AsyncGeneratorType
 from typing import Any, TypeAlias, TypeVar, cast
 
+from raftkv.system.futures import retrieve_error
+
 T = TypeVar("T")
 
 Pages: TypeAlias = AsyncGenerator[Sequence[T], None]
@@ -63,7 +65,7 @@ class PagedIterator(LikeAsyncGenerator[T]):
                     if cast("AsyncGeneratorType[Any, None]", self._pages).ag_frame is None:
                         self._pages = self._resume()
                     self._step = asyncio.create_task(_next_page(self._pages))
-                    self._step.add_done_callback(_mark_error_as_seen)
+                    self._step.add_done_callback(retrieve_error)
                 if self._step.done():
                     self._finish(self._step)
                 else:
@@ -124,9 +126,3 @@ async def _next_page(pages: Pages[T]) -> Sequence[T] | None:
         if page:
             return page
     return None
-
-
-def _mark_error_as_seen(step: asyncio.Task[Any]) -> None:
-    """Keeps asyncio from logging the error of an iterator that nobody reads any more."""
-    if not step.cancelled():
-        step.exception()

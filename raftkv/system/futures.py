@@ -83,7 +83,7 @@ class Completion(concurrent.futures.Future[T]):
         if not self.done():
             loop = asyncio.get_running_loop()
             waiter: asyncio.Future[None] = loop.create_future()
-            self.add_done_callback(lambda _: _call_on(loop, lambda: wake(waiter)))
+            self.add_done_callback(lambda _: call_on(loop, lambda: wake(waiter)))
             yield from waiter
         return self.result()
 
@@ -113,7 +113,7 @@ def raising_in_block(background: Completion[None]) -> Iterator[None]:
         if inside and background.exception() is not None:
             cancelled = task.cancel()
 
-    background.add_done_callback(lambda _: _call_on(loop, cancel_if_failed))
+    background.add_done_callback(lambda _: call_on(loop, cancel_if_failed))
     try:
         yield
     except asyncio.CancelledError:
@@ -178,9 +178,15 @@ class _Checks:
             self.timer = loop.call_later(self._every_s, self._run)
 
 
-def _call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
+def call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
     with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
         loop.call_soon_threadsafe(callback)
+
+
+def retrieve_error(future: asyncio.Future[Any]) -> None:
+    """A done callback that keeps asyncio from logging the error of a future that nobody awaits."""
+    if not future.cancelled():
+        future.exception()
 
 
 async def for_each(items: AsyncGenerator[T, None], use: Callable[[T], Awaitable[None]]) -> None:
