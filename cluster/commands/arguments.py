@@ -117,10 +117,10 @@ def file_of(
     ctx: click.Context, parameter: click.Parameter, text: str | None, *, replaces_value: bool = True
 ) -> BinaryIO:
     """Opens the argument without reading it. It defaults to stdin, and an empty stdin is then treated as a
-    forgotten VALUE, unless it is a regular file."""
+    forgotten VALUE."""
     if text is not None and isinstance(parameter, click.Argument) and is_value_literal(ctx):
         return io.BytesIO(text.encode(errors="surrogateescape"))
-    if text is None and (sys.stdin.isatty() or _is_empty_stream(sys.stdin.buffer)):
+    if text is None and (sys.stdin.isatty() or _is_at_end(sys.stdin.buffer)):
         raise click.UsageError("missing VALUE: specify a string, @FILE, or < FILE. Use '' for an empty value")
     if text is None or text == "-":
         file = io.BytesIO(sys.stdin.buffer.read()) if sys.stdin.isatty() else sys.stdin.buffer
@@ -152,16 +152,16 @@ def bytes_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -
 
 
 def unless_empty(file: BinaryIO) -> BinaryIO:
-    """Rejects empty input, which is what a pipe delivers if its writer fails."""
-    if _is_empty_stream(file):
+    """Rejects empty input, which is what a pipe delivers if its writer fails. A regular file may be empty."""
+    with suppress(io.UnsupportedOperation):
+        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            return file
+    if _is_at_end(file):
         raise click.UsageError("the input is empty. Check its source, or pass '' for an empty value")
     return file
 
 
-def _is_empty_stream(file: BinaryIO) -> bool:
-    with suppress(io.UnsupportedOperation):
-        if stat.S_ISREG((status := os.fstat(file.fileno())).st_mode) and not status.st_size:
-            return False  # An empty regular file is deliberate.
+def _is_at_end(file: BinaryIO) -> bool:
     if not file.seekable():
         return not cast(io.BufferedReader, file).peek(1)
     first = file.read(1)
