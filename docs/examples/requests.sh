@@ -3,6 +3,9 @@
 api=${api:-http://127.0.0.1:8400/v1}
 uri() { jq -rn --arg name "$1" '$name | @uri'; }
 
+# Returns 0 if the piped response meets the jq condition, 1 if it does not, and 2 if there is none.
+holds() { case $(jq "$1") in true) ;; false) return 1 ;; *) return 2 ;; esac; }
+
 # Succeeds only if a node has responded, because a proxy's own page can have status 200.
 attempt() {
   local headers code=0

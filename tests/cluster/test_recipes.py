@@ -144,7 +144,7 @@ def test_any_name_is_a_job_of_its_own(cluster: DeployedCluster, shop: Team, tmp_
     (tmp_path / ".curlrc").write_text(f'header = "Authorization: Bearer {shop.token}"\n')
     environment = {"CURL_HOME": str(tmp_path), "CURL_CA_BUNDLE": f"{cluster.tls_dir}/ca.pem"}
     environment["api"] = f"{cluster.api_url(leader_after_repair(cluster))}/v1"
-    done = run_functions('for name; do once "$name"; allowed "$name"; done', environment, *NAMES)
+    done = run_functions('for name; do once "$name"; allowed "$name" && echo true; done', environment, *NAMES)
     assert done.stdout.split() == ["running", "true"] * len(NAMES), done.stderr
     with cluster.client() as admin:
         for folder in ("shop/done/", "shop/rate/"):
@@ -172,6 +172,20 @@ async def test_a_request_without_a_piped_body_leaves_the_input_of_a_loop() -> No
     async with FakeNode(Reply(200, b"{}"), Reply(200, b"{}")) as node:
         await asyncio.to_thread(run_functions, script, {"api": f"{node.url}/v1"})
     assert [each.body for each in node.requests] == [b"-"] * 2
+
+
+@pytest.mark.parametrize(
+    ("reply", "code"),
+    [
+        (Reply(200, b'{"value":2}'), 0),
+        (Reply(200, b'{"value":3}'), 1),
+        (Reply(400, b'{"retryable":false}'), 2),
+    ],
+)
+async def test_the_rate_limit_is_an_exit_code(reply: Reply, code: int) -> None:
+    async with FakeNode(reply) as node:
+        done = await asyncio.to_thread(run_functions, "allowed anna", {"api": f"{node.url}/v1"})
+    assert done.returncode == code
 
 
 def run_functions(script: str, variables: dict[str, str], *arguments: str) -> subprocess.CompletedProcess:
