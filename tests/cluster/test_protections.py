@@ -157,9 +157,14 @@ def test_up_prints_a_working_command_if_a_restored_cluster_lacks_its_store(tmp_p
         assert raftkv(*up, "--snapshots=store").returncode == 0
         raftkv("put", "planet", "earth", endpoints)
         raftkv("down")
+        refused = raftkv(*up, "--data-dir=trial", "--restore-from=store")
+        assert raftkv(*refused.stderr.partition("trial, run: raftkv ")[2].split(), "-d").returncode == 0
+        assert raftkv("put", "planet", "mars", endpoints).returncode == 0
+        raftkv("down", "--data-dir=trial")
         refused = raftkv(*up, "--data-dir=restored", "--restore-from=store")
         assert refused.returncode == 1
-        assert raftkv(*refused.stderr.partition("run: raftkv ")[2].split(), "-d").returncode == 0
+        advice = refused.stderr.partition("its data, run: raftkv ")[2].splitlines()[0]
+        assert raftkv(*advice.split(), "-d").returncode == 0
         assert raftkv("get", "planet", endpoints).stdout.strip() == "earth"
         assert (tmp_path / "store").as_uri() in raftkv("backup", "create", endpoints).stdout
         raftkv("down", "--data-dir=restored")
@@ -168,5 +173,5 @@ def test_up_prints_a_working_command_if_a_restored_cluster_lacks_its_store(tmp_p
         again = raftkv("backup", "restore", "--from=replica", "--data-dir=restored")
         assert again.stdout.endswith("Start it with: raftkv up --data-dir restored\n"), again
     finally:
-        raftkv("down")
-        raftkv("down", "--data-dir=restored")
+        for name in ("raftkv-data", "trial", "restored"):
+            raftkv("down", f"--data-dir={name}")

@@ -292,7 +292,8 @@ def up_command(
         words += ["--snapshots", source]
     if key_file:
         words += ["--backup-key-file", str(key_file)]
-    if serve_flags := [*serve_flags, *_other_protections(restored, " ".join(serve_flags))]:
+    given = [*serve_flags, "--mirror"] if source == NONE else serve_flags  # No store needs no mirror.
+    if serve_flags := [*serve_flags, *_other_protections(restored, " ".join(given))]:
         words += ["--", *serve_flags]
     return shlex.join(words)
 

@@ -348,12 +348,14 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
     elif restored.membership.has_backups and not backups.have_ended:
         from cluster.commands.backups.restore import up_command  # slow to import
 
-        command = up_command(
-            data_dir, restored, options.restore_from, backups.key_file, options.serve_arguments
+        trial, successor = (
+            up_command(data_dir, restored, url, backups.key_file, options.serve_arguments)
+            for url in (NONE, options.restore_from)
         )
         raise click.ClickException(
-            "the cluster is restored, and needs a backup store as the original had, or --snapshots none. To "
-            f"continue in the same store, run: {command}"
+            "the cluster is restored, and needs --snapshots as the original had. If it permanently replaces "
+            f"the original, so that later restores should return its data, run: {successor}\n"
+            f"If it is only a trial, run: {trial}"
         )
     return backups
 
