@@ -87,6 +87,22 @@ def test_disabling_a_feature_also_disables_what_only_serves_it() -> None:
     assert omissions(backups | {VOLUMES: True}, {"snapshots.url": "", VOLUMES: True}) == {KEY}
 
 
+def test_a_mirror_ends_only_by_name_or_with_its_store() -> None:
+    store = {"snapshots.url": "s3://backups/prod"}
+    mirrored = store | {"config.mirror": "s3://mirror/prod"}
+    assert omissions(mirrored, store) == {"config.mirror"}
+    for new in (mirrored, store | {"config.mirror": ""}, {"snapshots.url": ""}):
+        assert not omissions(mirrored, new)
+    assert not omissions(store | {"config.mirror": ""}, store)
+
+
+@pytest.mark.parametrize(("status", "is_advised"), [({}, True), ({"readyReplicas": 1}, False)])
+def test_an_upgrade_says_how_to_replace_the_pods_only_if_none_is_ready(status, is_advised) -> None:
+    running = [one(objects(), "StatefulSet", NAME) | {"status": status}]
+    notes = render(existing=running, is_upgrade=True)["raftkv/templates/NOTES.txt"]
+    assert ("kubectl delete pod" in notes) == is_advised
+
+
 def test_a_store_in_extra_env_counts_but_one_in_a_sidecar_does_not() -> None:
     env = [{"name": "RAFTKV_SNAPSHOTS", "valueFrom": {"secretKeyRef": {"name": "store", "key": "url"}}}]
     assert not omissions({"extraEnv": env}, {"extraEnv": env})

@@ -20,6 +20,7 @@ result, and `declined`, the list of the settings that were turned off by name. I
   (dict "name" "tls.clientCertificates" "in" $values.tls "off" false "setting" "RAFTKV_TLS_CLIENT_CA")
   (dict "name" "peerTls.enabled" "in" $values.peerTls "off" false "setting" "RAFTKV_PEER_TLS_CERT")
   (dict "name" "snapshots.url" "in" $values.snapshots "off" "" "setting" "RAFTKV_SNAPSHOTS")
+  (dict "name" "config.mirror" "in" $values.config "off" "" "setting" "RAFTKV_MIRROR")
   (dict "name" "snapshots.encryption.existingSecret" "in" $encryption "off" "" "setting" "RAFTKV_BACKUP_KEY")
   (dict "name" "snapshots.encryption.volumes" "in" $encryption "off" false "setting" "RAFTKV_ENCRYPT_DATA_DIR")
 -}}
@@ -50,9 +51,6 @@ result, and `declined`, the list of the settings that were turned off by name. I
 {{- end -}}
 {{- if $isExposed -}}
   {{- fail (printf "service.type is %s, so tokens and values leave Kubernetes. Set tls.enabled=true to encrypt them, or tls.enabled=false if the network or a load balancer protects them" $values.service.type) -}}
-{{- end -}}
-{{- if and (hasKey $values.config "mirror") (not $values.config.mirror) (not (has "RAFTKV_MIRROR" $provided)) -}}
-  {{- $declined = append $declined "RAFTKV_MIRROR" -}}
 {{- end -}}
 {{- /* The previous release has no `none`, and needs none. */ -}}
 {{- if hasPrefix "0.11." (toString $values.image.tag) -}}
@@ -114,6 +112,9 @@ provides, and those that only served a feature that is explicitly disabled. Call
 {{- end -}}
 {{- $provided := include "raftkv.providedSettings" . | fromJsonArray -}}
 {{- $disablesBackups := and (eq (toJson .Values.snapshots.url) `""`) (not (has "RAFTKV_SNAPSHOTS" $provided)) -}}
+{{- if $disablesBackups -}}
+  {{- $names = without $names "RAFTKV_MIRROR" -}}
+{{- end -}}
 {{- if and $disablesBackups (not (has "RAFTKV_ENCRYPT_DATA_DIR" $names)) -}}
   {{- $names = without $names "RAFTKV_BACKUP_KEY" -}}
 {{- end -}}
