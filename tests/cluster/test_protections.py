@@ -125,7 +125,7 @@ def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
         "--nodes=1",
     )
     restored = raftkv(*restore, f"--base-port={port}")
-    _, _, advice = restored.stdout.partition("Start it with: raftkv up")
+    _, _, advice = restored.stdout.partition("only a trial, run: raftkv up")
     assert "--encrypt-data-dir" in advice
     assert raftkv("up", "-d", *advice.split()).returncode == 0
     raftkv("down", "--data-dir=restored")

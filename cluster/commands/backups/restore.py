@@ -280,22 +280,27 @@ def _restore_local_cluster(options: _Options) -> None:
         if store_url or options.snapshots or options.copy:  # Otherwise any saved store still applies.
             save_backups(data_dir, BackupSettings.of(store_url, backup_key_file()) if store_url else None)
     source = "" if has_saved_store(data_dir) else options.url
-    click.echo(f"Start it with: {up_command(data_dir, restored, source, backup_key_file())}")
+    click.echo(how_to_start(data_dir, restored, source, backup_key_file()))
 
 
-def up_command(
+def how_to_start(
     data_dir: Path, restored: Restored, source: str, key_file: Path | None, serve_flags: Sequence[str] = ()
 ) -> str:
-    """Returns the command that starts a restored local cluster, whose backups continue in `source`."""
-    words = ["raftkv", "up", "--data-dir", str(data_dir)]
-    if restored.membership.has_backups and source:
-        words += ["--snapshots", source]
-    if key_file:
-        words += ["--backup-key-file", str(key_file)]
-    given = [*serve_flags, "--mirror"] if source == NONE else serve_flags  # No store needs no mirror.
-    if serve_flags := [*serve_flags, *_other_protections(restored, " ".join(given))]:
-        words += ["--", *serve_flags]
-    return shlex.join(words)
+    """Returns the advice for a restored local cluster. `source` is "" if it already has a backup store."""
+
+    def command(*store: str) -> str:
+        key = ["--backup-key-file", str(key_file)] if key_file else []
+        given = [*serve_flags, "--mirror"] if NONE in store else serve_flags  # Ending backups ends a mirror.
+        flags = [*serve_flags, *_other_protections(restored, " ".join(given))]
+        words = ["raftkv", "up", "--data-dir", str(data_dir), *store, *key]
+        return shlex.join([*words, "--", *flags] if flags else words)
+
+    if not (restored.membership.has_backups and source):
+        return f"Start it with: {command()}"
+    return (
+        "If it permanently replaces the original, so that later restores should return its data, run: "
+        f"{command('--snapshots', source)}\nIf it is only a trial, run: {command('--snapshots', NONE)}"
+    )
 
 
 def _restore_into(

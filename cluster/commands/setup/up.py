@@ -346,16 +346,13 @@ def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _
         backups = replace(backups, url=store, to_save=to_save, have_ended=False)
         save_backups(data_dir, backups.to_save)
     elif restored.membership.has_backups and not backups.have_ended:
-        from cluster.commands.backups.restore import up_command  # slow to import
+        from cluster.commands.backups.restore import how_to_start  # slow to import
 
-        trial, successor = (
-            up_command(data_dir, restored, url, backups.key_file, options.serve_arguments)
-            for url in (NONE, options.restore_from)
+        how = how_to_start(
+            data_dir, restored, options.restore_from, backups.key_file, options.serve_arguments
         )
         raise click.ClickException(
-            "the cluster is restored, and needs --snapshots as the original had. If it permanently replaces "
-            f"the original, so that later restores should return its data, run: {successor}\n"
-            f"If it is only a trial, run: {trial}"
+            f"the cluster is restored, and needs --snapshots like the original.\n{how}"
         )
     return backups
 
