@@ -7,7 +7,8 @@ key=$(jq -rn --arg name "$1" '$name | @uri')
 
 # Prints a status only if a node has responded.
 request() {
-  curl -sS --max-time 3 -o /dev/null -D - "$@" | awk '/^HTTP/ { code = $2 } tolower($1) == "raftkv-served-by:" { print code }'
+  curl -sS --max-time 3 -o /dev/null -D - -H 'Raftkv-Route: forward' "$@" |
+    awk '/^HTTP/ { code = $2 } tolower($1) == "raftkv-served-by:" { print code }'
 }
 trap 'request -X DELETE "$api/leases/$lease" >/dev/null; exit 0' INT TERM
 

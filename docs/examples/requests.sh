@@ -10,20 +10,20 @@ holds() { case $(jq "$1") in true) ;; false) return 1 ;; *) return 2 ;; esac; }
 attempt() {
   local headers code=0
   headers=$(mktemp)
-  curl -s --fail-with-body --connect-timeout 3 --max-time 40 -D "$headers" "$@" &&
+  curl -s --fail-with-body --connect-timeout 3 --max-time 40 -H 'Raftkv-Route: forward' -D "$headers" "$@" &&
     grep -qi '^raftkv-served-by:' "$headers" || code=1
   rm "$headers"
   return $code
 }
 
 # Retries for a minute, also after a dropped connection, which `curl --retry` does not.
+# A body from a pipe is sent only once, because a retry would find it empty. To retry it, pass a file.
 ask() {
-  local word previous='' reply input='' deadline=$(($(date +%s) + 60))
-  for word; do # Each attempt needs the piped body.
-    case "$previous $word" in *@- | *T\ - | *' -T-' | '--upload-file -' | */dev/stdin) input=$(base64) && break ;; esac
-    previous=$word
+  local word reply deadline=$(($(date +%s) + 60))
+  for word; do
+    case $word in - | . | *@- | -*T[-.] | */dev/stdin | */dev/fd/* | */proc/self/fd/*) deadline=0 ;; esac
   done
-  until reply=$(printf %s "$input" | base64 -d | attempt "$@"); do
+  until reply=$(attempt "$@"); do
     case $(printf %s "$reply" | jq -r 'select(.retryable == false or .code == "lock_held").code' 2>/dev/null) in
       precondition_failed | lock_held | lock_lost | lease_not_found) return 1 ;;
       '') [ "$(date +%s)" -lt "$deadline" ] && sleep 1 && continue ;;

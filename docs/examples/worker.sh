@@ -8,7 +8,8 @@ headers=$(mktemp) && trap 'rm "$headers"' EXIT
 post() {
   key=$(openssl rand -hex 16) seconds=8
   until reply=$(curl -sS --fail-with-body --connect-timeout 2 --max-time "$seconds" -D "$headers" -d "$2" \
-    -H 'Content-Type: application/json' -H "Idempotency-Key: $key" "$api/queues/$1?queue=shop/sms$3") &&
+    -H 'Content-Type: application/json' -H 'Raftkv-Route: forward' -H "Idempotency-Key: $key" \
+    "$api/queues/$1?queue=shop/sms$3") &&
     grep -qi '^raftkv-served-by:' "$headers"; do
     printf '%s failed: %.500s\n' "$1" "$reply" >&2
     case $reply in *'"lock_lost"'*) return ;; '{"job":{'*) seconds=25 ;; esac

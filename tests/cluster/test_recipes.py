@@ -158,13 +158,23 @@ async def test_a_proxys_page_starts_no_job(page: bytes) -> None:
     assert done.stdout == "skipped\n"
 
 
-@pytest.mark.parametrize("body", ["--data-binary @-", "--data-binary @/dev/stdin", "-T -", "--upload-file -"])
-async def test_a_retry_sends_the_piped_body_again(body: str) -> None:
-    unchunked = "-H Expect: -H Transfer-Encoding: -H 'Content-Length: 5'"  # for the fake node
-    script = f'printf "one\\n\\n" | send -X PUT {unchunked} {body} "$api/kv/config"'
+@pytest.mark.parametrize(
+    "body", ["-d @-", "-d@-", "-d @/dev/stdin", "-d @/dev/fd/0", "-T -", "-sT-", "--upload-file -"]
+)
+async def test_a_piped_body_is_sent_whole_and_only_once(body: str) -> None:
+    unchunked = "-H Expect: -H Transfer-Encoding: -H 'Content-Length: 3'"  # for the fake node
+    script = f'printf one | send -X PUT {unchunked} {body} "$api/kv/config"'
     async with FakeNode(Reply(502, b"Bad Gateway", is_from_node=False), Reply(200, b"{}")) as proxy:
-        await asyncio.to_thread(run_functions, script, {"api": f"{proxy.url}/v1"})
-    assert [each.body for each in proxy.requests] == [b"one\n\n"] * 2
+        done = await asyncio.to_thread(run_functions, script, {"api": f"{proxy.url}/v1"})
+    assert (done.returncode, [each.body for each in proxy.requests]) == (2, [b"one"])
+
+
+async def test_a_file_is_sent_again_and_never_redirected(tmp_path: Path) -> None:
+    (tmp_path / "body").write_text("one")
+    script = 'send -X PUT -d "@$1" "$api/kv/dev/config-"'
+    async with FakeNode(Reply(502, b"Bad Gateway", is_from_node=False), Reply(200, b"{}")) as proxy:
+        await asyncio.to_thread(run_functions, script, {"api": f"{proxy.url}/v1"}, str(tmp_path / "body"))
+    assert [(each.body, each.headers["raftkv-route"]) for each in proxy.requests] == [(b"one", "forward")] * 2
 
 
 async def test_a_request_without_a_piped_body_leaves_the_input_of_a_loop() -> None:
