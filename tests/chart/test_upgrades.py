@@ -94,6 +94,8 @@ def test_a_mirror_ends_only_by_name_or_with_its_store() -> None:
     for new in (mirrored, store | {"config.mirror": ""}, {"snapshots.url": ""}):
         assert not omissions(mirrored, new)
     assert not omissions(store | {"config.mirror": ""}, store)
+    beside_file = objects(nested(store | {"config.mirror": ""} | variable("RAFTKV_CONFIG", "/own.toml")))
+    assert {"name": "RAFTKV_MIRROR", "value": "none"} in container(pod_of(beside_file))["env"]
 
 
 @pytest.mark.parametrize(("status", "is_advised"), [({}, True), ({"readyReplicas": 1}, False)])

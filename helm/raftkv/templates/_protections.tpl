@@ -42,7 +42,7 @@ result, and `declined`, the list of the settings that were turned off by name. I
       {{- $explicit = append $explicit (printf "%s=%s" .name (toJson .off)) -}}
     {{- end -}}
     {{- $_ := set .in $key .off -}}
-  {{- else if not (or (index .in $key) (has .setting $provided) (has "RAFTKV_CONFIG" $provided)) -}}
+  {{- else if not (or (index .in $key) (has .setting $provided) (and (has "RAFTKV_CONFIG" $provided) (ne $key "mirror"))) -}}
     {{- $declined = append $declined .setting -}}
   {{- end -}}
 {{- end -}}
