@@ -214,7 +214,7 @@ class Limits:
         "bytes",
         within=(0, PIB),
         help="Minimum available memory. Below this threshold, the leader rejects writes that add data. Set "
-        "to 0 to disable the check. With --auto-restore, the default is 96MiB.",
+        "to 0 to disable the check. With --auto-restore, the default is up to 96MiB.",
     )
     tls_handshake_seconds_max: int = _limit(
         5, "seconds", within=(1, 60), help="TLS handshake timeout on the API port."
