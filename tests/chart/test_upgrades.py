@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -103,6 +104,17 @@ def test_an_upgrade_says_how_to_replace_the_pods_only_if_none_is_ready(status, i
     running = [one(objects(), "StatefulSet", NAME) | {"status": status}]
     notes = render(existing=running, is_upgrade=True)["raftkv/templates/NOTES.txt"]
     assert ("kubectl delete pod" in notes) == is_advised
+
+
+@pytest.mark.parametrize(
+    ("get", "deletes"), [("true", True), ("echo 0", True), ("echo 1", False), ("false", False)]
+)
+def test_that_command_spares_ready_pods_when_it_is_run_later(get: str, deletes: bool) -> None:
+    notes = render(existing=objects(), is_upgrade=True)["raftkv/templates/NOTES.txt"]
+    command = re.search(r"READY=.*\n.*", notes)[0]
+    kubectl = f'kubectl() {{ if [ "$1" = delete ]; then echo deleted; else {get}; fi; }}'
+    done = subprocess.run(["sh", "-c", f"{kubectl}\n{command}"], capture_output=True, text=True, check=False)
+    assert (done.stdout == "deleted\n") == deletes
 
 
 def test_a_store_in_extra_env_counts_but_one_in_a_sidecar_does_not() -> None:
