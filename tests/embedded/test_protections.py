@@ -1,6 +1,7 @@
 """A protection ends only by name, in restarts, copies, restores and recoveries."""
 
 import asyncio
+import re
 import secrets
 import tomllib
 from functools import partial
@@ -358,9 +359,9 @@ def test_a_local_cluster_needs_a_store_unless_it_comes_from_a_download(site, sou
     with site.node(**site.only("snapshots", "mirror")) as node:
         raftkv("backup", "create", "download", f"--endpoints={node.url}")
     restore = partial(raftkv, "backup", "restore", f"--from={source}", "--no-strict")
-    advice = restore("--data-dir=local", "--nodes=1").splitlines()[-1]
-    ending = f"--snapshots {site.url('store')} -- --mirror URL" if needs_store else "--data-dir local"
-    assert advice.endswith(ending)
+    advised = re.findall("raftkv up --data-dir local(.*)", restore("--data-dir=local", "--nodes=1"))
+    choices = [f" --snapshots {site.url('store')} -- --mirror URL", " --snapshots none"]
+    assert advised == (choices if needs_store else [""])
     assert read_salvaged(site.root / "local/n1").recovered.source.has_backups == needs_store
     restore("--data-dir=production", "--only=n1", MEMBER)
     assert "set --snapshots none" in site.refusal("production")
