@@ -125,7 +125,7 @@ def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
         "--nodes=1",
     )
     restored = raftkv(*restore, f"--base-port={port}")
-    _, _, advice = restored.stdout.partition("only a trial, run: raftkv up")
+    advice = restored.stdout.partition("its data, run: raftkv up")[2].splitlines()[0]
     assert "--encrypt-data-dir" in advice
     assert raftkv("up", "-d", *advice.split()).returncode == 0
     raftkv("down", "--data-dir=restored")
