@@ -68,7 +68,6 @@ settings.load_profile("default")
 # These files take a minute or more. They run first, so that none of them is left running alone at the end.
 LONG_FILES = [
     "applications/test_faults.py",
-    "applications/test_network.py",
     "cluster/test_init_hosts.py",
     "releases/test_mixed_cluster.py",
     "chart/test_pods.py",
@@ -92,11 +91,9 @@ LONG_FILES = [
     "console/test_keys.py",
     "console/test_views.py",
     "cluster/test_release.py",
-    "cluster/test_postman.py",
     "contract/test_published_snapshots.py",
     "cluster/test_members.py",
     "cluster/test_diagnosis.py",
-    "etcd/test_kubernetes.py",
 ]
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.applications.catalog import APPLICATIONS
 from tests.applications.deployment import Deployment, running_examples
-from tests.applications.faults import FAULTS, apply
+from tests.applications.faults import FAULTS, apply, leader_kill, sigterm
 
 pytestmark = pytest.mark.needs("curl", "jq", "linux")
 
@@ -17,6 +17,12 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
         yield deployment
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(each, marks=() if each in (leader_kill, sigterm) else pytest.mark.pre_release)
+        for each in FAULTS
+    ],
+)
 def test_every_example_recovers_without_help(deployment: Deployment, fault) -> None:
     assert apply(fault, deployment).keys() == set(APPLICATIONS)

@@ -328,6 +328,7 @@ def campaigns() -> list[Campaign]:
                 "soak",
                 "tests/cluster",
                 "tests/chart",
+                "tests/applications",
                 "tests/contract/test_h2spec.py",
                 "tests/contract/test_http_repeated_over_tls.py",
             ),

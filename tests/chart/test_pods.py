@@ -38,6 +38,7 @@ def put(namespace: Namespace, ordinal: int, key: str, value: bytes) -> None:
     assert status in (200, 201), body
 
 
+@pytest.mark.pre_release
 def test_install_kill_scale_upgrade_and_reinstall(namespace: Namespace) -> None:
     namespace.install(VALUES)
     namespace.wait_ready()
@@ -162,6 +163,7 @@ def test_tokens_are_turned_on_by_an_upgrade(namespace: Namespace) -> None:
     assert "deleted" in namespace.run_test()
 
 
+@pytest.mark.pre_release
 def test_scaling_fails_while_the_cluster_rejects_the_job(namespace: Namespace) -> None:
     single = {**VALUES, "replicas": 1}
     namespace.install(single)
@@ -207,6 +209,7 @@ def test_single_member_scales_to_three_and_back(namespace: Namespace) -> None:
     assert namespace.get(f"{namespace.url(0)}/v1/kv/first") == (200, b"1")
 
 
+@pytest.mark.pre_release
 def test_tls_and_tokens_work_from_install_through_scaling(namespace: Namespace) -> None:
     values = {
         **VALUES,
@@ -232,6 +235,7 @@ def test_tls_and_tokens_work_from_install_through_scaling(namespace: Namespace) 
         assert "can be read by others" not in namespace.log(ordinal)
 
 
+@pytest.mark.pre_release
 def test_empty_volumes_are_restored_from_a_snapshot_only_once(namespace: Namespace, tmp_path: Path) -> None:
     store = f"file://{namespace.shared}/store"
     with LocalCluster(

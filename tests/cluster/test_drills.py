@@ -68,7 +68,10 @@ def test_follower_restores_the_backup_and_reports_corruption(tmp_path: Path) -> 
         assert ".00000.0" in wait_until(alarm_after_damage, "no alarm")
 
 
-@pytest.mark.parametrize(("has_auth_enabled", "tokens"), [(True, 0), (False, 1), (True, TOKENS_MAX - 1)])
+@pytest.mark.parametrize(
+    ("has_auth_enabled", "tokens"),
+    [(True, 0), (False, 1), pytest.param(True, TOKENS_MAX - 1, marks=pytest.mark.pre_release)],
+)
 def test_the_command_drills_a_protected_backup_without_opening_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_auth_enabled: bool, tokens: int
 ) -> None:

@@ -78,7 +78,7 @@ def assert_deleting_is_enough(cluster: ClusterOnVolumes, written: dict[str, byte
     [
         pytest.param([48], "ext4", SMALL_MINIMUM, id="ext4", marks=pytest.mark.soak),
         pytest.param([20], "tmpfs", ("--disk-free-bytes-min", "0"), id="tiny, without a minimum"),
-        pytest.param([40, 40, 40], "tmpfs", SMALL_MINIMUM, id="three nodes"),
+        pytest.param([40, 40, 40], "tmpfs", SMALL_MINIMUM, id="three nodes", marks=pytest.mark.pre_release),
         pytest.param([40, 40, 300], "tmpfs", SMALL_MINIMUM, id="one node has space", marks=pytest.mark.soak),
         pytest.param([300, 300, 300], "tmpfs", (), id="default settings", marks=pytest.mark.soak),
     ],

@@ -27,7 +27,9 @@ def own_contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
 
 
-@pytest.mark.parametrize("whole", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "whole", [pytest.param(False, marks=pytest.mark.pre_release), pytest.param(True, marks=pytest.mark.soak)]
+)
 def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
     """Only the `whole` run installs wheels, runs the first drill, upgrades and renews."""
     with workstation(tmp_path) as admin:

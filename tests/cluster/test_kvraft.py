@@ -335,6 +335,7 @@ def _journal_bytes(world: World, name: str) -> int:
     return total
 
 
+@pytest.mark.pre_release
 async def test_the_journal_stays_under_eight_times_the_snapshot_threshold(tmp_path: Path) -> None:
     async with running_world(tmp_path, extra_args=SNAPSHOT_BY_SIZE) as world:
         most = 0
@@ -351,6 +352,7 @@ async def test_the_journal_stays_under_eight_times_the_snapshot_threshold(tmp_pa
         await world.check()
 
 
+@pytest.mark.pre_release
 async def test_a_follower_far_behind_catches_up_by_snapshot(tmp_path: Path) -> None:
     async with running_world(tmp_path, extra_args=SNAPSHOT_BY_SIZE) as world:
         leader = await world.leader()

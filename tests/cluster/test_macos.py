@@ -15,7 +15,7 @@ from tests.cluster.foreground import Up
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
+@pytest.mark.pre_release
 def test_no_module_needs_a_name_that_python_lacks_on_macos() -> None:
     args = [
         "--platform",

@@ -7,6 +7,7 @@ from tests.cluster.advice import operating
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.pre_release
 @pytest.mark.advice("cluster_replaced", "predecessor_running")
 def test_old_members_stop_and_their_machines_join_the_recovered_cluster(tmp_path):
     with operating(tmp_path, nodes=3) as operator, operator.client() as client:

@@ -60,6 +60,7 @@ def test_the_member_with_the_abandoned_history_stops_and_is_readmitted(operator:
         assert client.get("app").value == b"live"
 
 
+@pytest.mark.pre_release
 def test_the_operator_can_keep_the_history_of_the_member_that_stopped(operator: Operator) -> None:
     cluster = operator.cluster
     operator.start_fails("n3", "stop all other members, and run `raftkv cluster recover` with this directory")

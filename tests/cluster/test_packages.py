@@ -11,6 +11,7 @@ from tests.campaigns import packages
 RECORDS = 1000
 
 
+@pytest.mark.pre_release
 @pytest.mark.needs("apt-cache")
 def test_package_index_sample_survives_leader_kills(tmp_path: Path) -> None:
     index = packages.read_index(RECORDS)

@@ -48,7 +48,8 @@ def run_collection(url: str, *options: str, **environment: str) -> subprocess.Co
     )
 
 
-@pytest.mark.parametrize("local", ["secure", pytest.param("open", marks=pytest.mark.soak)], indirect=True)
+@pytest.mark.soak
+@pytest.mark.parametrize("local", ["secure", "open"], indirect=True)
 def test_collection_passes_on_a_live_cluster(local: LocalCluster, tmp_path: Path) -> None:
     role = "follower" if local.auth else "leader"
     leader = local.wait_leader()
@@ -199,6 +200,7 @@ class WrongHandler(BaseHTTPRequestHandler):
         pass
 
 
+@pytest.mark.soak
 def test_nonconforming_server_fails_the_collection() -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), WrongHandler) as server:
         thread = Thread(target=server.serve_forever)

@@ -5,6 +5,8 @@ import shutil
 import subprocess
 import sys
 
+import pytest
+
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.support.local_cluster import LocalCluster
@@ -99,6 +101,7 @@ def test_a_cluster_that_was_restored_without_its_key_makes_no_plaintext_copy(tmp
         assert invoke(*create, key).exit_code == 0
 
 
+@pytest.mark.pre_release
 def test_up_says_how_to_keep_or_end_a_protection(tmp_path):
     (tmp_path / "key").write_text(secrets.token_hex(32))
     port = find_base_port(1)

@@ -124,6 +124,7 @@ def test_leader_publishes_automatically_and_on_demand_through_any_node(published
     assert states.count("standby") == 2
 
 
+@pytest.mark.pre_release
 def test_paused_osd_blocks_neither_writes_nor_compaction_and_publishing_resumes(
     published: Published,
 ) -> None:
@@ -160,6 +161,7 @@ def test_nodes_stop_in_time_while_the_store_hangs(published: Published) -> None:
     assert [nodes.stop(name, timeout_s=60) for name in nodes.names] == [0, 0, 0]  # The store still hangs.
 
 
+@pytest.mark.pre_release
 def test_killed_publisher_leaves_no_partial_snapshot_and_the_next_leader_resumes(
     published: Published,
 ) -> None:

@@ -79,7 +79,13 @@ async def test_pipelining_changes_no_result_behind_a_proxy(cluster: DeployedClus
     assert total(cluster, r'http_\S*route="/v1/multiplex",status="200"')
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 8))])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(0, marks=pytest.mark.pre_release),
+        *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 8)),
+    ],
+)
 async def test_pipelining_changes_no_result_through_a_failover(cluster: DeployedCluster, seed: int) -> None:
     def kill_leader() -> None:
         os.kill(cluster.pid(cluster.wait_leader()), signal.SIGKILL)

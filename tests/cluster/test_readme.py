@@ -30,6 +30,7 @@ def test_the_tutorial_works_in_zsh(tmp_path: Path) -> None:
         assert walk.run_page((ROOT / "docs/getting-started/tutorial.md").read_text()) > 0
 
 
+@pytest.mark.pre_release
 @pytest.mark.needs("curl", "git history", "chromium", "ceph", "zsh")
 def test_a_fresh_clone_also_shows_the_console_a_k6_report_and_a_restore_from_ceph(tmp_path: Path) -> None:
     run_readme(tmp_path, print)

@@ -43,7 +43,7 @@ def commands(advice, name):
 
 
 @pytest.mark.advice("competing_cluster")
-@pytest.mark.parametrize("kept", ["old", "restored"])
+@pytest.mark.parametrize("kept", [pytest.param("old", marks=pytest.mark.pre_release), "restored"])
 def test_either_history_is_kept_after_the_old_disk_returns(tmp_path, kept):
     store = f"--snapshots={tmp_path.as_uri()}/store"
     with operating(tmp_path, store, f"--mirror={tmp_path.as_uri()}/mirror", "--auto-restore") as operator:

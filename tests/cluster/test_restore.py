@@ -65,11 +65,13 @@ def test_restore_from_ceph_after_losing_all_disks(tmp_path: Path, ceph: Ceph) ->
     end_to_end(ceph.url(ceph.new_location()), tmp_path)
 
 
+@pytest.mark.pre_release
 @pytest.mark.needs("apt-cache")
 def test_restore_from_s3_after_losing_all_disks(tmp_path: Path, s3: S3Server) -> None:
     end_to_end(s3.new_url(), tmp_path)
 
 
+@pytest.mark.pre_release
 @pytest.mark.needs("apt-cache")
 def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) -> None:
     keys, url = tmp_path / "backup-keys", (tmp_path / "store").as_uri()

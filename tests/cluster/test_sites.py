@@ -58,6 +58,7 @@ class Sites(DeployedCluster):
         return tuple(quorum["voters"]), tuple(quorum["learners"])
 
 
+@pytest.mark.pre_release
 def test_a_cluster_is_placed_rehearses_loses_its_main_site_and_returns(tmp_path, monkeypatch):
     monkeypatch.setattr("cluster.commands.diagnosis.doctor.SAMPLE_SECONDS", 0)
     with Sites(tmp_path) as sites:

@@ -196,6 +196,7 @@ def check_console(page: Page, expected: Verdict) -> None:
     page.close()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", FAULTS)
 def test_all_tools_agree_on_every_node(
     name: str, operator: Operator, open_page: OpenPage, monkeypatch: pytest.MonkeyPatch

@@ -51,7 +51,11 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(
-    ("config_maps", "pods"), [(320, 40), pytest.param(2000, PODS_MAX, marks=pytest.mark.soak)]
+    ("config_maps", "pods"),
+    [
+        pytest.param(320, 40, marks=pytest.mark.pre_release),
+        pytest.param(2000, PODS_MAX, marks=pytest.mark.soak),
+    ],
 )
 async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
     config_maps: int, pods: int, tmp_path: Path

@@ -47,6 +47,7 @@ def test_guarantees_hold_when_tls_is_turned_on(tmp_path: Path) -> None:
     assert report.faults["tls"] == 1
 
 
+@pytest.mark.pre_release
 def test_writes_resume_soon_after_each_kill_of_the_leader(tmp_path: Path) -> None:
     report = nemesis.run(tmp_path, nodes=3, seed=3, minutes=0, elections=3)
     print("\n".join(report.lines()))

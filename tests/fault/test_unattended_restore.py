@@ -60,6 +60,7 @@ def check_scheduled_jobs(cluster: DeployedCluster, directory: Path, replaced: li
         assert "stale" in download(old, f"--cluster={old}", code=1)
 
 
+@pytest.mark.pre_release
 @pytest.mark.needs("prometheus")
 def test_jobs_alerts_and_locks_outlast_two_losses_of_every_disk(
     tmp_path: Path, ceph: Ceph, monkeypatch: pytest.MonkeyPatch

@@ -128,6 +128,7 @@ def test_a_majority_of_a_killed_cluster_starts_on_the_new_release(release: Relea
     assert [item["key"] for item in exported if "key" in item] == cluster.keys
 
 
+@pytest.mark.soak
 @pytest.mark.advice("other_protocol")
 @pytest.mark.parametrize(
     ("first", "way"), [("n1", "through 0.11.0"), ("n3", "stop all nodes"), ("n2", "roll back first")]
@@ -218,6 +219,7 @@ def test_a_node_is_not_ready_under_a_leader_whose_level_is_too_low(tmp_path: Pat
         cluster.assert_upgraded()
 
 
+@pytest.mark.soak
 @pytest.mark.advice("release_too_old")
 def test_there_is_no_way_back_once_the_level_has_risen(tmp_path: Path) -> None:
     with running(tmp_path, TOO_OLD) as cluster:

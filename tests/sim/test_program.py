@@ -72,7 +72,7 @@ def first_seed(wanted: Callable[[Shape], object]) -> int:
     return next(seed for seed in itertools.count() if wanted(Shape.of(seed)))
 
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, 6), (5, 3)])
+@pytest.mark.parametrize(("nodes", "seeds"), [(3, 6), pytest.param(5, 3, marks=pytest.mark.pre_release)])
 def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
     result = simulate("--program", "--nodes", str(nodes), "--seeds", str(seeds))
 

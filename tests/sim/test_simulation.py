@@ -18,7 +18,9 @@ from tests.sim.launcher import simulate, simulate_in_new_interpreter
 from tests.sim.mutants import MUTANTS
 
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, 30), (5, 12), (1, 5)])
+@pytest.mark.parametrize(
+    ("nodes", "seeds"), [(3, 30), pytest.param(5, 12, marks=pytest.mark.pre_release), (1, 5)]
+)
 def test_no_seed_violates_an_invariant(nodes: int, seeds: int) -> None:
     result = simulate("--nodes", str(nodes), "--seeds", str(seeds))
 
@@ -39,6 +41,7 @@ def test_no_seed_violates_an_invariant_during_membership_changes(nodes: int, sta
         assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
+@pytest.mark.pre_release
 def test_members_that_need_three_snapshots_in_a_row_catch_up() -> None:
     result = simulate("--members", "--nodes", "5", "--start", "764998185", "--seeds", "1")
 
