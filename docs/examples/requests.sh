@@ -16,10 +16,25 @@ attempt() {
   return $code
 }
 
+# Fails if the body is in a file that can't be read. Some versions of curl would send an empty body instead.
+has_body() {
+  local word option=''
+  for word; do
+    case $word in -d@*) option=-d word=${word#-d} ;; esac
+    case "$option $word" in
+      *' @-') ;;
+      '-d @'* | '--data @'* | '--data-binary @'* | '--json @'*)
+        [ -r "${word#@}" ] || { printf 'cannot read %s\n' "${word#@}" >&2; return 1; } ;;
+    esac
+    case $word in -d | --data | --data-binary | --json) option=$word ;; *) option='' ;; esac
+  done
+}
+
 # Retries for a minute, also after a dropped connection, which `curl --retry` does not.
 # A body from a pipe is sent only once, because a retry would find it empty. To retry it, pass a file.
 ask() {
   local word reply deadline=$(($(date +%s) + 60))
+  has_body "$@" || return 2
   for word; do
     case $word in - | . | *@- | -*T[-.] | */dev/stdin | */dev/fd/* | */proc/self/fd/*) deadline=0 ;; esac
   done

@@ -177,6 +177,23 @@ async def test_a_file_is_sent_again_and_never_redirected(tmp_path: Path) -> None
     assert [(each.body, each.headers["raftkv-route"]) for each in proxy.requests] == [(b"one", "forward")] * 2
 
 
+@pytest.mark.parametrize(
+    ("body", "sent"),
+    [
+        *((f"{option}@missing", []) for option in ("-d", "-d ", "--data ", "--data-binary ", "--json ")),
+        ("--data-raw @missing", [b"@missing"]),
+        ("-d anna@missing", [b"anna@missing"]),
+        ("-d '-d @missing'", [b"-d @missing"]),
+    ],
+)
+async def test_a_missing_file_is_not_sent_as_an_empty_body(body: str, sent: list[bytes]) -> None:
+    script = f'send -X PUT {body} "$api/kv/config"'
+    async with FakeNode(Reply(200, b"{}")) as node:
+        done = await asyncio.to_thread(run_functions, script, {"api": f"{node.url}/v1"})
+    assert [each.body for each in node.requests] == sent
+    assert (done.returncode, done.stderr) == ((0, "") if sent else (2, "cannot read missing\n"))
+
+
 async def test_a_request_without_a_piped_body_leaves_the_input_of_a_loop() -> None:
     script = 'printf "a\\nb\\n" | while read -r name; do send -X PUT -d - -o - "$api/kv/$name"; done'
     async with FakeNode(Reply(200, b"{}"), Reply(200, b"{}")) as node:
