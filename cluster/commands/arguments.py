@@ -154,7 +154,7 @@ def bytes_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -
 def unless_empty(file: BinaryIO) -> BinaryIO:
     """Rejects empty input, which is what a pipe delivers if its writer fails. A regular file may be empty."""
     with suppress(io.UnsupportedOperation):
-        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+        if stat.S_ISREG((status := os.fstat(file.fileno())).st_mode) and not status.st_size:
             return file
     if _is_at_end(file):
         raise click.UsageError("the input is empty. Check its source, or pass '' for an empty value")

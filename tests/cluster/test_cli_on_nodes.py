@@ -86,6 +86,19 @@ def test_arguments_may_be_any_bytes(nodes: LocalCluster) -> None:
     assert (refused.returncode, b"is not UTF-8" in refused.stderr) == (2, True)
 
 
+@pytest.mark.parametrize(("content", "code", "stored"), [(b"head\nrest", 0, b"rest"), (b"head\n", 2, b"old")])
+def test_put_stores_what_a_shell_has_left_of_stdin(
+    nodes: LocalCluster, tmp_path: Path, content: bytes, code: int, stored: bytes
+) -> None:
+    (tmp_path / "input").write_bytes(content)
+    raftkv(nodes, "kv", "put", "rest", "old")
+    words = [sys.executable, "-m", "raftkv", "put", "rest", "-", "--endpoints", ",".join(nodes.api_urls())]
+    with (tmp_path / "input").open("rb", buffering=0) as stdin:
+        stdin.readline()
+        assert subprocess.run(words, stdin=stdin, check=False).returncode == code
+    assert raftkv(nodes, "kv", "get", "rest").stdout == stored
+
+
 def test_failed_condition_exits_with_4_and_keeps_the_value(nodes: LocalCluster) -> None:
     assert raftkv(nodes, "kv", "cas", "cas", "one", "--absent").returncode == 0
     assert raftkv(nodes, "kv", "cas", "cas", "two", "--absent").returncode == 4

@@ -14,7 +14,6 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 from typing import IO, Final
 from uuid import UUID
 from weakref import WeakKeyDictionary
@@ -34,13 +33,12 @@ from raftkv.system.threads import in_thread
 STREAMED_BYTES_MIN: Final = (1 << 20) + 1  # A shorter value is sent as an ordinary request.
 READ_BYTES: Final = 1 << 20
 SEND_BYTES: Final = 256 << 10  # Progress is measured in these steps.
-# What the calls that have read a file share. A cancelled call's read may still hold the `lock`. `start` is
-# where the value began in an upload that has not succeeded, whose retry must not store only the rest.
-_USES: Final[WeakKeyDictionary[IO[bytes], SimpleNamespace]] = WeakKeyDictionary()
+# The files that a call has read. A cancelled call's read may still hold the lock.
+_LOCKS: Final[WeakKeyDictionary[IO[bytes], threading.Lock]] = WeakKeyDictionary()
 
 
 class Source:
-    """A binary file, from its current position to its end.
+    """A whole binary file. After an earlier read or write, its rest would pass for the value.
 
     The constructor blocks while it reads `head`, the first STREAMED_BYTES_MIN bytes, which show whether the
     value needs streaming at all. `size` is None if the file can't seek (a *pipe*) and fills `head`.
@@ -48,24 +46,20 @@ class Source:
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        self.use = first = SimpleNamespace(lock=threading.Lock(), start=None)
+        self._lock = first = threading.Lock()
         with suppress(TypeError):  # Not every object can be a weak key.
-            self.use = _USES.setdefault(file, first)
+            self._lock = _LOCKS.setdefault(file, first)
         self.is_repeatable = True  # This becomes False once a pipe is read beyond `head`.
         can_seek = hasattr(file, "seekable") and file.seekable()
-        if not can_seek and self.use is not first:
+        if not can_seek and self._lock is not first:
             raise ValueError("an earlier call has read from this pipe. Open it again")
-        with self.use.lock:
-            self._start = start = file.tell() if can_seek else None  # where the value begins in the file
-            if start and self.use.start not in (None, start):
-                raise ValueError("a failed call has read a part of the file. Seek to its start first")
+        with self._lock:
+            if can_seek and file.tell():
+                raise ValueError("the file is not at its start. Call seek(0), or pass read() for the rest")
             self.head = self._read(STREAMED_BYTES_MIN)
-            if start and not self.head:
-                raise ValueError('the file is at its end. Call seek(0) first, or pass b"" for an empty value')
             self.size: int | None = len(self.head)
-            self.use.start = start if len(self.head) == STREAMED_BYTES_MIN else None
             if len(self.head) == STREAMED_BYTES_MIN:
-                self.size = None if start is None else file.seek(0, os.SEEK_END) - start
+                self.size = file.seek(0, os.SEEK_END) if can_seek else None
 
     async def blocks(self, digest: hashlib._Hash) -> AsyncIterator[bytes]:
         """Yields the content and adds it to `digest`. Raises OSError if the file has shrunk."""
@@ -76,13 +70,13 @@ class Source:
             self.is_repeatable = self.size is not None
 
     def _read_at(self, offset: int, digest: hashlib._Hash) -> bytes:
-        with self.use.lock:
+        with self._lock:
             if offset == 0:
                 block = self.head
-            elif self._start is None or self.size is None:  # a pipe
+            elif self.size is None:  # a pipe
                 block = self._read(READ_BYTES)
             else:
-                self._file.seek(self._start + offset)
+                self._file.seek(offset)
                 block = self._read(min(READ_BYTES, self.size - offset))
         if not block and self.size is not None and offset < self.size:
             raise OSError(f"the file shrank from {self.size} to {offset} bytes during the upload")
@@ -128,7 +122,6 @@ async def upload(
             step = attempts.responded(result)
             if isinstance(step, Accept):
                 attempt.check_digest(result)
-                source.use.start = None
                 return result
         else:
             record = attempts.lost if result.has_unknown_outcome else attempts.not_sent

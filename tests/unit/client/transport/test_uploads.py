@@ -165,21 +165,17 @@ async def test_a_file_that_shrinks_or_has_text_is_not_stored() -> None:
 
 
 @pytest.mark.parametrize("then", [None, refusal(403, "forbidden"), NEVER_S])
-@pytest.mark.parametrize("start", [0, 2])
 @in_virtual_time
-async def test_the_rest_of_a_failed_upload_is_not_stored_as_the_value(then, start: int) -> None:
-    file = io.BytesIO(b"?" * start + VALUE)
-    file.seek(start)
+async def test_the_rest_of_a_failed_upload_is_not_stored_as_the_value(then) -> None:
+    file = io.BytesIO(VALUE)
     with pytest.raises((Unavailable, BadRequest, TimeoutError)):
         await asyncio.wait_for(Cluster(Node(3, then)).client.put("a", file), 1)
-    assert start < file.tell() < start + len(VALUE)
+    assert 0 < file.tell() < len(VALUE)
     cluster = Cluster(Node(ALL, STORED))
-    with pytest.raises(ValueError, match="Seek to its start"):
+    with pytest.raises(ValueError, match="not at its start"):
         await cluster.client.put("a", file)
-    file.seek(start)
+    file.seek(0)
     await cluster.client.put("a", file)
-    file.seek(1)  # After a success, any position is deliberate.
-    assert uploads.Source(file).size == start + len(VALUE) - 1
 
 
 def test_a_file_need_not_be_hashable() -> None:
@@ -189,11 +185,13 @@ def test_a_file_need_not_be_hashable() -> None:
     assert uploads.Source(Unhashable(b"a")).head == b"a"
 
 
+@pytest.mark.parametrize("position", [1, len(VALUE) - 1, len(VALUE)])
 @in_virtual_time
-async def test_a_file_at_its_end_is_not_stored_as_an_empty_value() -> None:
+async def test_the_rest_of_a_file_that_was_used_is_not_stored_as_the_value(position: int) -> None:
     file, cluster = io.BytesIO(), Cluster(Node(ALL, STORED))
     assert uploads.Source(file).head == b""  # An empty file is deliberate.
     file.write(VALUE)
+    file.seek(position)
     with pytest.raises(ValueError, match=r"seek\(0\)"):
         await cluster.client.put("a", file)
     assert not cluster.attempts
@@ -210,7 +208,7 @@ def test_what_is_left_of_a_pipe_is_not_stored_as_the_value(content: bytes) -> No
 def test_a_cancelled_call_that_is_still_reading_excludes_the_next() -> None:
     class Observed(io.BytesIO):
         def read(self, size: int = -1) -> bytes:
-            locks.append(uploads._USES[self].lock)
+            locks.append(uploads._LOCKS[self])
             assert locks[-1].locked()
             return super().read(size)
 
