@@ -108,6 +108,18 @@ def test_failed_condition_exits_with_4_and_keeps_the_value(nodes: LocalCluster) 
     assert raftkv(nodes, "kv", "get", "cas").stdout == b"two"
 
 
+@pytest.mark.parametrize(("operations", "code"), [([], 4), (["get"], 4), (["incr"], 0), (["get", "incr"], 0)])
+def test_a_failed_comparison_is_an_error_unless_its_branch_writes(
+    nodes: LocalCluster, operations, code
+) -> None:
+    document = {
+        "compare": [{"key": "never", "target": "exists", "op": "==", "value": True}],
+        "failure": [{name: {"key": f"else/{name}"}} for name in operations],
+    }
+    result = raftkv(nodes, "kv", "txn", "-", stdin=json.dumps(document).encode())
+    assert (result.returncode, len(json.loads(result.stdout)["responses"])) == (code, len(operations))
+
+
 def test_append_incr_txn_list_and_del(nodes: LocalCluster) -> None:
     assert raftkv(nodes, "kv", "append", "ops/log", "a").returncode == 0
     assert raftkv(nodes, "kv", "append", "ops/log", "b").returncode == 0
