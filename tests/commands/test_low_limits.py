@@ -33,3 +33,16 @@ def test_keys_can_be_imported_listed_edited_and_deleted(raftkv_node, monkeypatch
     run("lock jobs -- true")
     run("kv del --prefix app/ --yes")
     assert list(raftkv_node.client.list()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "left"), [({}, 0), ({"once": True}, 2), ({"limit": 1}, 2), ({"idempotency_key": "mine"}, 2)]
+)
+def test_a_prefix_is_deleted_whole_unless_one_request_is_asked_for(raftkv_node, options, left: int) -> None:
+    client = raftkv_node.client
+    for key in ("app/a", "app/b", "app/c", "apple"):
+        client.put(key, "")
+    done = client.delete_prefix("app/", **options)
+    assert (done.deleted, done.more, done.revision) == (3 - left, left > 0, client.revision())
+    assert len(list(client.list())) == left + 1
