@@ -2,17 +2,23 @@
 
 import json
 import logging
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 from raftkv.client import SyncClient
 
+target, new = Path("config.json"), Path("config.new")
+
 with SyncClient() as client, client.mirror("shop/config/", wait=False) as config:
     for snapshot in config.updates():
         try:
-            Path("config.new").write_text(json.dumps({key: snapshot.text(key) for key in snapshot}))
-            Path("config.new").replace("config.json")
+            new.touch(0o600)  # The values may be secrets.
+            new.write_text(json.dumps({key: snapshot.text(key) for key in snapshot}))
+            if target.exists():
+                shutil.copymode(target, new)
+            new.replace(target)
             subprocess.run(sys.argv[1:], check=True)
         except (ValueError, subprocess.CalledProcessError) as error:
             logging.error("revision %d was not applied: %s", snapshot.revision, error)
