@@ -337,6 +337,7 @@ class BackupHistory(Timeline):
         try:
             return self._recovered(self._reach(target, replayer))
         except NotRestorable as error:
+            error.__traceback__ = None  # Its frames hold a whole state, and the next replay needs the memory.
             self._report("this state can't be restored: looking for the nearest ones that can")
             reason = error.reason + self._name_other_cluster(target)
             raise NotRestorable(reason, self._confirmed(error.nearest, replayer)) from error

@@ -4,6 +4,7 @@ points."""
 from __future__ import annotations
 
 import contextlib
+import gc
 import itertools
 import random
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from raftkv.backup.reading.replay import apply_entry
 from raftkv.backup.shipping.log_additions import UNKNOWN_MS
 from raftkv.errors import BadRequest, SnapshotMissing
 from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Delete, DeleteRole, RevokeToken, SetRole, users
 from raftkv.kv.operations.history import BeginTerm
 from raftkv.kv.tokens import Grant, Role, User
@@ -176,6 +178,20 @@ def test_a_time_selects_the_last_entry_written_by_then(source: Source) -> None:
         for behind_ms in (0, 500, 999):
             recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(index) + behind_ms)
             assert same_state(recovered.machine, source.machine(index))
+
+
+def test_a_failed_replay_is_released_before_the_next(source: Source) -> None:
+    def count_states(_: str = "") -> None:
+        gc.collect()
+        counts.append(sum(type(each) is Machine for each in gc.get_objects()))
+
+    source.archive(11)
+    counts: list[int] = []
+    count_states()
+    with pytest.raises(NotRestorable):
+        BackupHistory(source.store, CLUSTER, count_states).state(Target(to_revision=1000))
+    assert len(counts) > 3
+    assert max(counts) == counts[0]
 
 
 def test_a_revision_beyond_the_log_is_rejected(source: Source) -> None:
