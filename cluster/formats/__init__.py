@@ -21,7 +21,7 @@ import re
 from pathlib import Path
 
 IMPORT_FORMATS = ("ndjson", "json", "yaml", "toml", "env", "properties", "csv", "consul", "etcd")
-EXPORT_FORMATS = ("ndjson", "json", "yaml", "env", "properties", "csv", "dir")
+EXPORT_FORMATS = ("ndjson", "json", "yaml", "env", "sh", "properties", "csv", "dir")
 ENV_DIALECTS = ("dotenv", "node", "docker")
 CSV_DIALECTS = ("spreadsheet", "plain")
 

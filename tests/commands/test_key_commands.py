@@ -105,9 +105,10 @@ def test_a_prefix_that_merges_with_a_name_needs_force(client, options, prefix, k
 )
 def test_an_env_file_gets_shell_escapes_only_on_request(client, tmp_path, value, needs_shell) -> None:
     client.put("app/a", value)
-    done = run_text("kv", "export", f"--file={tmp_path}/.env")
-    assert (done.returncode, "--format env" in done.stderr) == (2 * needs_shell, needs_shell)
-    for option in ("--format=env", f"--file={tmp_path}/.envrc"):
+    for option in ("--format=env", f"--file={tmp_path}/.env"):
+        done = run_text("kv", "export", option)
+        assert (done.returncode, "--format sh" in done.stderr) == (2 * needs_shell, needs_shell)
+    for option in ("--format=sh", f"--file={tmp_path}/.envrc"):
         assert run_text("kv", "export", option).returncode == 0
 
 

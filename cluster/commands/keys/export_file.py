@@ -65,7 +65,7 @@ def export_file_options(formats: Sequence[str]) -> Callable[[_Command], _Command
         ) -> None:
             path = None if path == STDOUT else path
             chosen = _choose_format(format, path, formats, is_ndjson=with_end is not None)
-            file = ExportFile(chosen, format is None, path, with_end is not False, no_ttl)
+            file = ExportFile(chosen, path, with_end is not False, no_ttl)
             command(file=file, **options)
 
         return run
@@ -106,7 +106,6 @@ def _choose_format(format: str | None, path: Path | None, formats: Sequence[str]
 @dataclass(frozen=True, slots=True)
 class ExportFile:
     format: str
-    format_is_inferred: bool
     path: Path | None  # None for stdout
     with_end: bool
     no_ttl: bool
@@ -198,15 +197,16 @@ class ExportFile:
             "json": json_file.write,
             "yaml": yaml_file.write,
             "env": env_file.write,
+            "sh": env_file.write,
             "properties": properties_file.write,
             "csv": partial(csv_file.write, delimiter="\t" if ".tsv" in self._name else ","),
         }
         text = writers[self.format](entries)
-        is_for_shell = not self.format_is_inferred or self._name.endswith((".sh", ".bash", ".zsh", ".envrc"))
+        is_for_shell = self._name.endswith((".sh", ".bash", ".zsh", ".envrc"))
         if self.format == "env" and not is_for_shell and (keys := env_file.keys_with_escapes(entries)):
             raise FormatError(
                 f"the value of {keys[0]!r} needs shell escapes or has a carriage return, which Node.js and "
-                "other .env readers misread; pass --format env if a shell loads the file, or use --format "
+                "other .env readers misread; pass --format sh if a shell loads the file, or use --format "
                 "json"
             )
         with self._output() as write:
