@@ -232,6 +232,8 @@ def test_copied_curl_commands_read_and_write_an_awkward_key(cluster, shop, conso
         page = console(shop, key=key, permissions=["clipboard-read", "clipboard-write"])
         choose_from_menu(page, "Copy as curl…")
         assert paste("Read it") == b"old"
+        with pytest.raises(subprocess.CalledProcessError):
+            paste("Update the key from the file")
         (tmp_path / "value").write_text("new")
         paste("Update the key from the file")
         assert (client.get(key).value, client.get(key).content_type) == (b"new", kind)

@@ -44,7 +44,7 @@ export const copyButton = (text, select) =>
 export function showCurl(key, { revision, type, lease }, writable) {
   const curl = session.authenticated ? 'curl -H "Authorization: Bearer $RAFTKV_TOKEN"' : 'curl';
   const url = (query) => quoted(urlOf('/v1/kv', { key, ...query }));
-  const put = `-X PUT -H ${quoted(`Content-Type: ${type}`)} --data-binary @value ${url({ if_revision: revision, lease })}`;
+  const put = `-H ${quoted(`Content-Type: ${type}`)} -T value ${url({ if_revision: revision, lease })}`;
   const content = [
     command('Read it', `${curl} ${url()}`),
     writable && command('Update the key from the file “value”, if the key is unchanged', `${curl} ${put}`),
