@@ -49,8 +49,9 @@ def test_every_format_round_trips_through_a_node(kv, client, data):
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, f"out.{format}")
             result = kv("export", "--prefix=from/", "--strip-prefix", "--format", format, "--file", path)
-            if format in ("env", "properties") and result.exit_code == 2:
-                assert "is binary" in result.stderr or "would both be" in result.stderr
+            if format in ("env", "sh", "properties") and result.exit_code == 2:
+                causes = ["is binary", "would both be", *["needs shell escapes"] * (format == "env")]
+                assert any(cause in result.stderr for cause in causes)
                 assert not path.exists()
                 continue
             options = ["--format=json"] if format == "json" else []
