@@ -36,8 +36,9 @@ def test_a_second_prefix_is_not_dropped(client, command) -> None:
 
 def test_an_empty_prefix_exports_nothing(client) -> None:
     client.put("other/secret", "value")
-    done = run_text("kv", "export", "--prefix=", "--format=env")
-    assert (done.returncode, done.stdout) == (2, "")
+    for group in ("kv", "backup"):
+        done = run_text(group, "export", "--prefix=", "--format=env")
+        assert (done.returncode, done.stdout, "it is empty" in done.stderr) == (2, "", True)
     assert "value" in run_text("kv", "export", "--format=env").stdout
 
 

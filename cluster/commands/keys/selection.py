@@ -103,5 +103,5 @@ def keys_options(command: Callable[..., None]) -> Callable[..., None]:
             raise click.UsageError("specify either a KEY or a --prefix")
         command(*args, keys=Keys(key, prefix or ""), **options)
 
-    option = prefix_option(help="Select all keys with this prefix.")
+    option = prefix_option(help="Select all keys with this prefix.", may_be_empty=False)
     return click.argument("key", required=False)(option(run))
