@@ -54,8 +54,9 @@ class Source:
         if not can_seek and self._lock is not first:
             raise ValueError("an earlier call has read from this pipe. Open it again")
         with self._lock:
-            if can_seek and file.tell():
-                raise ValueError("the file is not at its start. Call seek(0), or pass read() for the rest")
+            with suppress(AttributeError, OSError):  # A pipe can't tell, but an HTTP body often can.
+                if file.tell():
+                    raise ValueError("the file is not at its start. Call seek(0), or pass its bytes instead")
             self.head = self._read(STREAMED_BYTES_MIN)
             self.size: int | None = len(self.head)
             if len(self.head) == STREAMED_BYTES_MIN:

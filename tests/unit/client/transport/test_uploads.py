@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
+import urllib3
 
 from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, writes
 from raftkv.client.responses import Response
@@ -203,6 +204,15 @@ def test_what_is_left_of_a_pipe_is_not_stored_as_the_value(content: bytes) -> No
     assert content.startswith(uploads.Source(pipe).head)
     with pytest.raises(ValueError, match="Open it again"):
         uploads.Source(pipe)
+
+
+def test_a_response_body_that_was_read_is_not_stored_as_an_empty_value() -> None:
+    unread, consumed = (
+        urllib3.HTTPResponse(io.BytesIO(b"a"), preload_content=each) for each in (False, True)
+    )
+    assert uploads.Source(unread).head == b"a"
+    with pytest.raises(ValueError, match="not at its start"):
+        uploads.Source(consumed)
 
 
 def test_a_cancelled_call_that_is_still_reading_excludes_the_next() -> None:
