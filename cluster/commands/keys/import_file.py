@@ -200,13 +200,10 @@ class FileImport:
             try:
                 check.keys_to_write_first()
             except ClientError:
-                if not (fits_atomically and await self._is_one_transaction(client, source)):
+                puts = await self._as_transaction(source) if fits_atomically else None
+                if puts is None or len(puts) > (await read_limits(client))["transaction_operations_max"]:
                     raise
         return plan
-
-    async def _is_one_transaction(self, client: Client, source: Source) -> bool:
-        puts = await self._as_transaction(source)
-        return puts is not None and len(puts) <= (await read_limits(client))["transaction_operations_max"]
 
     async def _read_keys(
         self,
