@@ -70,17 +70,21 @@ take_turn() {
 listed=$(sed 's/^[[:space:]]*#.*//' "$here/raftkv.toml" | tr "'" '"' | grep -o '"[^"=]*=[^",]*,http[^"]*"' |
     sed 's/"//g; s/=[^,]*,/=/' | tr '\n' ' ')
 
-# Query the cluster for its voters. If it does not respond, treat all members in raftkv.toml as voters.
-ask_for_members() (
+ask() (
     unset RAFTKV_CONTEXT RAFTKV_TOKEN RAFTKV_CERT_FILE RAFTKV_KEY_FILE
     endpoints=$(echo "$listed" | sed 's/[^ =]*=//g; s/ *$//; s/ /,/g')
-    raftkv member list --endpoints "$endpoints" --ca-file "$here/ca.pem" --token-file "$here/../admin-token"
+    raftkv "$@" --endpoints "$endpoints" --ca-file "$here/ca.pem" --token-file "$here/../admin-token"
 )
+# Query the cluster for its voters. If it does not respond, treat all members in raftkv.toml as voters.
 voters=$listed
 if [ -f "$here/../cluster.json" ]; then # otherwise the folder was copied out of the cluster's directory
     [ ! -w "$here/.." ] || take_turn
-    # Only --restore, --recover and --drill leave arguments, and then there is no cluster to ask.
-    if [ $# -eq 0 ] && table=$(ask_for_members 2>/dev/null); then
+    # A host that is cut off can't see the others' quorum, and its recovery would shut them down.
+    if [ "${1:-}" = --recover ] && ask kv list --limit 1 --keys-only --timeout 5 >/dev/null 2>&1; then
+        fail "the cluster has a quorum. Reconnect $name, or use raftkv init --replace for lost hosts. Nothing was changed."
+    fi
+    # Only --restore, --recover and --drill leave arguments, and they need no list of voters.
+    if [ $# -eq 0 ] && table=$(ask member list 2>/dev/null); then
         [ $set_aside = yes ] || echo "$table" | cut -f 1 | grep -qxF "$name" ||
             fail "$name is not a member of the cluster. Use raftkv init --add, or --remove to forget it"
         voters=$(echo "$table" | awk -F '\t' 'NR > 1 && $2 != "learner" { printf "%s=%s ", $1, $4 }')
