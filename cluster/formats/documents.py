@@ -11,15 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster.formats import (
-    checkout,
-    csv_file,
-    env_file,
-    json_file,
-    properties_file,
-    toml_file,
-    yaml_file,
-)
+from cluster.formats import checkout, csv_file, env_file, json_file, properties_file, toml_file, yaml_file
 from cluster.formats.records import Ambiguous, Doubt, FormatError, Record, Report, SuspectValue, unique
 from cluster.formats.streams import check_size
 from raftkv.client.encoding import bytes_of

@@ -37,12 +37,7 @@ from cluster.commands.members.member_option import member_option, members_from_e
 from cluster.commands.progress import ProgressBar
 from cluster.commands.wording import findings_only_option, instruct, warn
 from cluster.local.backup_settings import BackupSettings, has_saved_store, save_backups
-from cluster.local.data_directory import (
-    NODES_MAX,
-    locked,
-    own_store,
-    resolve_settings,
-)
+from cluster.local.data_directory import NODES_MAX, locked, own_store, resolve_settings
 from raftkv.backup.reading.recovery import Target
 from raftkv.config import NONE, unless_none
 from raftkv.config.load import Config, load

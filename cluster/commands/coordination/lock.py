@@ -13,11 +13,7 @@ import click
 
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import with_client
-from cluster.commands.coordination.supervisor import (
-    POLL_INTERVAL_S,
-    STOP_SIGNALS,
-    CommandSupervisor,
-)
+from cluster.commands.coordination.supervisor import POLL_INTERVAL_S, STOP_SIGNALS, CommandSupervisor
 from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_code_for_signal,
