@@ -2,7 +2,7 @@
 
 import json
 import logging
-import shutil
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -14,10 +14,13 @@ target, new = Path("config.json"), Path("config.new")
 with SyncClient() as client, client.mirror("shop/config/", wait=False) as config:
     for snapshot in config.updates():
         try:
+            new.unlink(missing_ok=True)
             new.touch(0o600)  # The values may be secrets.
             new.write_text(json.dumps({key: snapshot.text(key) for key in snapshot}))
             if target.exists():
-                shutil.copymode(target, new)
+                old = target.stat()
+                os.chown(new, old.st_uid if os.geteuid() == 0 else -1, old.st_gid)
+                new.chmod(old.st_mode)
             new.replace(target)
             subprocess.run(sys.argv[1:], check=True)
         except (ValueError, subprocess.CalledProcessError) as error:
