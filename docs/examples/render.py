@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import stat
 import subprocess
 import sys
 from pathlib import Path
@@ -19,7 +20,8 @@ with SyncClient() as client, client.mirror("shop/config/", wait=False) as config
             new.write_text(json.dumps({key: snapshot.text(key) for key in snapshot}))
             if target.exists():
                 old = target.stat()
-                os.chown(new, old.st_uid if os.geteuid() == 0 else -1, old.st_gid)
+                if not old.st_mode & stat.S_IROTH:
+                    os.chown(new, old.st_uid if os.geteuid() == 0 else -1, old.st_gid)
                 new.chmod(old.st_mode)
             new.replace(target)
             subprocess.run(sys.argv[1:], check=True)
