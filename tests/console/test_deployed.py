@@ -232,10 +232,10 @@ def test_copied_curl_commands_read_and_write_an_awkward_key(cluster, shop, conso
         page = console(shop, key=key, permissions=["clipboard-read", "clipboard-write"])
         choose_from_menu(page, "Copy as curl…")
         assert paste("Read it") == b"old"
-        with pytest.raises(subprocess.CalledProcessError):
+        with pytest.raises(subprocess.CalledProcessError) as without_file:
             paste("Update the key from the file")
         (tmp_path / "value").write_text("new")
-        paste("Update the key from the file")
+        subprocess.check_call(without_file.value.cmd, env=environment, cwd=tmp_path)
         assert (client.get(key).value, client.get(key).content_type) == (b"new", kind)
     assert find_violations(page) == []
     page.get_by_role("dialog").get_by_role("link", name="reference").click()
