@@ -40,29 +40,6 @@ def test_an_import_applies_the_remaining_time(client, format, mode) -> None:
     assert len(list(client.list("synced/"))) == len(SETTINGS)
 
 
-@pytest.mark.parametrize("mode", ["--partial", "--no-partial"])
-def test_an_import_leaves_an_unchanged_key_on_its_lease(client, mode) -> None:
-    lease = client.grant_lease(TTL_S)
-    for key in ("same", "changed", "deleted"):
-        client.put(f"app/{key}", "old", lease=lease)
-    export("ndjson")
-    client.put("app/changed", "new", lease=lease)
-    client.delete("app/deleted")
-    assert load(mode).returncode == 0
-    items = [client.get_item(f"app/{key}") for key in ("same", "changed", "deleted")]
-    assert [(each.value, each.lease == lease) for each in items] == [(b"old", True), *[(b"old", False)] * 2]
-    assert all(each.lease for each in items)
-
-
-def test_a_dry_run_counts_a_new_expiry_as_a_change(client) -> None:
-    client.put("app/session", "x", ttl_s=TTL_S)
-    export("ndjson")
-    client.put("app/session", "x")
-    assert load("--dry-run", "--exit-code").returncode == 4
-    assert (load().returncode, expires(client, "app/session")) == (0, True)
-    assert load("--dry-run", "--exit-code").returncode == 0
-
-
 def test_a_large_value_keeps_its_expiry(client) -> None:
     client.put("app/large", bytes(2 << 20), ttl_s=TTL_S)
     export("dir")

@@ -50,7 +50,6 @@ class DryRun:
 
     def __init__(self, unchanged: int = 0) -> None:
         self.changes: list[Change] = []
-        self.attached: set[str] = set()  # the locations of unchanged records whose keys have the same lease
         self._planned: dict[str, _Value | None] = {}  # what earlier records would leave; None is deleted
         self._unpredicted: set[str] = set()  # the keys of earlier increments and appends
         self._counts = Counter(created=0, changed=0, unchanged=unchanged)
@@ -87,11 +86,6 @@ class DryRun:
         if kind in ("put", "delete"):
             new = _new_value(record) if kind == "put" else None
             kind = _kind_of_change(record, old, new)
-        if kind == "unchanged" and stored and "ttl" in record.operation:
-            if not stored.get("lease"):
-                kind = "changed"  # A permanent key would expire.
-            elif stored["lease"] == record.lease:
-                self.attached.add(record.location)
         self._counts[kind] += 1
         if kind in ("created", "changed", "deleted"):
             self._planned[key] = new

@@ -368,15 +368,13 @@ class FileImport:
         self, client: Client, records: AsyncIterator[Record], *, is_partial: bool
     ) -> None:
         async def lines() -> AsyncIterator[tuple[Record, _BatchLine]]:
-            async for first in records:
-                may_be_live = first.lease and first.expires_in_ms
-                for record in await self._unless_live(client, first, records) if may_be_live else [first]:
-                    check_interrupt()
-                    if record.file is not None:
-                        await self._upload(client, record, record.file, is_partial=is_partial)
-                    else:
-                        self._counts.in_flight += 1
-                        yield record, record.operation
+            async for record in records:
+                check_interrupt()
+                if record.file is not None:
+                    await self._upload(client, record, record.file, is_partial=is_partial)
+                else:
+                    self._counts.in_flight += 1
+                    yield record, record.operation
 
         def on_result(record: Record, result: LineResult) -> None:
             if result.error is None:
@@ -392,17 +390,6 @@ class FileImport:
 
         with deferring_interrupt():
             await _send_batch(client, lines(), on_result)
-
-    async def _unless_live(self, client: Client, first: Record, rest: AsyncIterator[Record]) -> list[Record]:
-        """Returns the next records, except for keys that still have their exported lease and value. A put
-        would detach those from the lease, so they would expire although their owner renews it."""
-        group, live = [first], DryRun()
-        while len(group) < TRANSACTION_KEYS_MAX and (record := await anext(rest, None)):
-            group.append(record)
-        leased = iterate([each for each in group if each.lease and each.expires_in_ms and not each.is_delay])
-        await self._read_keys(client, leased, live.add, on_error=lambda record, error: None)
-        self._counts.written += len(live.attached)
-        return [each for each in group if each.location not in live.attached]
 
     async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
         """Streams a value that is too large for a line of the batch. The source yields such records before
