@@ -40,6 +40,15 @@ def test_an_import_applies_the_remaining_time(client, format, mode) -> None:
     assert len(list(client.list("synced/"))) == len(SETTINGS)
 
 
+def test_a_dry_run_counts_a_new_expiry_as_a_change(client) -> None:
+    client.put("app/session", "x", ttl_s=TTL_S)
+    export("ndjson")
+    client.put("app/session", "x")
+    assert load("--dry-run", "--exit-code").returncode == 4
+    assert (load().returncode, expires(client, "app/session")) == (0, True)
+    assert load("--dry-run", "--exit-code").returncode == 0
+
+
 def test_a_large_value_keeps_its_expiry(client) -> None:
     client.put("app/large", bytes(2 << 20), ttl_s=TTL_S)
     export("dir")

@@ -86,6 +86,8 @@ class DryRun:
         if kind in ("put", "delete"):
             new = _new_value(record) if kind == "put" else None
             kind = _kind_of_change(record, old, new)
+        if kind == "unchanged" and stored and not stored.get("lease") and "ttl" in record.operation:
+            kind = "changed"  # A permanent key would expire.
         self._counts[kind] += 1
         if kind in ("created", "changed", "deleted"):
             self._planned[key] = new
