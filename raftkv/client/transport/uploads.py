@@ -54,7 +54,7 @@ class Source:
         if not can_seek and self._lock is not first:
             raise ValueError("an earlier call has read from this pipe. Open it again")
         with self._lock:
-            with suppress(AttributeError, OSError):  # A pipe can't tell, but an HTTP body often can.
+            with suppress(AttributeError, NotImplementedError, OSError):  # Not every stream can tell.
                 if file.tell():
                     raise ValueError("the file is not at its start. Call seek(0), or pass its bytes instead")
             self.head = self._read(STREAMED_BYTES_MIN)

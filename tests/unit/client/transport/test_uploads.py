@@ -215,6 +215,15 @@ def test_a_response_body_that_was_read_is_not_stored_as_an_empty_value() -> None
         uploads.Source(consumed)
 
 
+@pytest.mark.parametrize("error", [AttributeError, NotImplementedError, io.UnsupportedOperation])
+def test_a_stream_need_not_know_its_position(error: type[Exception]) -> None:
+    class Unsure(Pipe):
+        def tell(self) -> int:
+            raise error
+
+    assert uploads.Source(Unsure(b"a")).head == b"a"
+
+
 def test_a_cancelled_call_that_is_still_reading_excludes_the_next() -> None:
     class Observed(io.BytesIO):
         def read(self, size: int = -1) -> bytes:
