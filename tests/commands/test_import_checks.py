@@ -160,7 +160,7 @@ def test_a_template_in_a_code_block_casts_no_doubt_on_other_keys(client, format)
 @pytest.mark.parametrize("format", ["csv", "env"])
 def test_a_template_with_an_escaped_label_casts_no_doubt_on_other_keys(client, format) -> None:
     client.put("app/prompt", "Don't explain.\n" + TEMPLATE.replace("SEARCH", 'SEARCH "$file"'))
-    export(format)
+    export("sh" if format == "env" else format)
     client.put("app/mode", "drifted")
     assert load(f"--format={format}").returncode == 0
     assert values(client)["mode"] == SETTINGS["mode"]

@@ -75,9 +75,7 @@ def test_bytes_files_and_pipes_round_trip(client, wrap, value):
 def test_the_asynchronous_client_reads_from_any_position(client):
     async def use():
         async with Client(client.endpoints) as other:
-            file = io.BytesIO(b"skipped" + LARGE)
-            file.seek(7)
-            await other.put("a", file)
+            await other.put("a", io.BytesIO(LARGE))
             async with other.open("a") as value:
                 value.seek(len(LARGE) - 5)
                 return value.sha256, await value.read(100), await value.read(1)

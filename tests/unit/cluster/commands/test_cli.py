@@ -568,12 +568,12 @@ def test_preview_is_one_short_line() -> None:
     assert preview(None) == ""
 
 
-def test_txn_takes_a_document_and_exits_4_if_nothing_ran() -> None:
+def test_txn_takes_a_document_and_exits_4_if_nothing_was_written() -> None:
     mismatch = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
     with node(mismatch) as fake:
         document = b'{"compare": [{"key": "k", "target": "version", "op": "<", "value": 3}]}'
         assert run_against(fake, "kv", "txn", "-", stdin=document).exit_code == 4
-        other = b'{"compare": [], "failure": [{"get": {"key": "k"}}]}'
+        other = b'{"compare": [], "failure": [{"delete": {"key": "k"}}]}'
         assert run_against(fake, "kv", "txn", "-", stdin=other).exit_code == 0
         for malformed in (b"{", b"[]", b'{"sucess": []}'):
             result = run_against(fake, "kv", "txn", "-", stdin=malformed)
