@@ -39,6 +39,7 @@ CORRECTED: dict[str, list[str]] = {
         # An undo needs --yes in a script. A pipe gets whole values, and with --keys-only nothing but keys.
         r"> undo > .* --yes ",
         r"^kv export .* --format properties > stdout > ",  # It begins with a comment.
+        r"^kv txn txn.json > exit > was 0, is 4",  # Its failure branch only reads.
         r"^kv list > stdout > .*…",
         r"^kv list c/ --keys-only > stdout",
         r"^etcd-config -- --name n1 --unknown-flag > stdout > ",  # It has a line for `auth`.
