@@ -128,10 +128,11 @@ class Record(NamedTuple):
         return self._replace(operation=self.operation | {"content_type": content_type.partition(";")[0]})
 
     def with_ttl(self) -> Record:
-        """Makes the remaining time the put's TTL, unless it has one. A node of 0.11.0 would ignore it."""
+        """Makes the remaining time the put's TTL, unless it has one, and marks the line as exported."""
         if self.expires_in_ms is None:
             return self
-        return self._replace(operation={"ttl": f"{max(self.expires_in_ms, TTL_MS_MIN)}ms"} | self.operation)
+        ttl = f"{max(self.expires_in_ms, TTL_MS_MIN)}ms"  # A node of 0.11.0 would ignore `expires_in_ms`.
+        return self._replace(operation={"ttl": ttl, "mod_revision": 0} | self.operation)
 
     def with_key(self, key: str) -> Record:
         operation = {name: value for name, value in self.operation.items() if name != "key_base64"}

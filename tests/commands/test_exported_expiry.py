@@ -49,6 +49,33 @@ def test_a_dry_run_counts_a_new_expiry_as_a_change(client) -> None:
     assert load("--dry-run", "--exit-code").returncode == 0
 
 
+@pytest.mark.parametrize("mode", ["--partial", "--no-partial"])
+@pytest.mark.parametrize("format", ["ndjson", "dir"])
+def test_an_import_leaves_a_key_on_its_granted_lease(client, format, mode) -> None:
+    first, second = client.grant_lease(TTL_S), client.grant_lease(TTL_S)
+    names = ("same", "changed", "restarted", "deleted", "cached")
+    for name in names:
+        client.put(f"app/{name}", "old", lease=first)
+    export(format)
+    client.put("app/changed", "new", lease=first)
+    client.put("app/restarted", "new", lease=second)
+    client.delete("app/deleted")
+    client.put("app/cached", "new", ttl_s=10 * TTL_S)
+    assert load(mode).returncode == 0
+    items = [client.get_item(f"app/{name}") for name in names]
+    assert {each.value for each in items} == {b"old"}
+    assert [each.lease for each in items[:3]] == [first, first, second]
+    assert not {each.lease for each in items[3:]} & {first, second}
+    assert (expires(client, "app/deleted"), expires(client, "app/cached")) == (True, True)
+
+
+def test_a_ttl_in_a_line_that_is_not_exported_replaces_the_lease(client) -> None:
+    client.put("app/service", "x", lease=(lease := client.grant_lease(TTL_S)))
+    Path("in").write_text(json.dumps({"key": "service", "value": "y", "ttl": f"{TTL_S}s"}) + "\n")
+    assert (load().returncode, expires(client, "app/service")) == (0, True)
+    assert client.get_item("app/service").lease != lease
+
+
 def test_a_large_value_keeps_its_expiry(client) -> None:
     client.put("app/large", bytes(2 << 20), ttl_s=TTL_S)
     export("dir")

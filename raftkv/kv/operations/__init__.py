@@ -38,7 +38,7 @@ from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, R
 from raftkv.kv.operations.locks import AbandonLock, ClaimLock, OwnedClaim, ReleaseLock, RepeatableClaim
 from raftkv.kv.operations.operation import Condition, Idempotency
 from raftkv.kv.operations.outcomes import ExpireOutcomes
-from raftkv.kv.operations.put import LeasedPut, Put
+from raftkv.kv.operations.put import ImportedPut, LeasedPut, Put
 from raftkv.kv.operations.queues import Enqueue, EnqueueDelayed, QueueCommands
 from raftkv.kv.operations.quotas import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.tokens import (
@@ -80,6 +80,7 @@ __all__ = [
     "GrantLease",
     "GrantOwnedLease",
     "Idempotency",
+    "ImportedPut",
     "Increment",
     "KeepHistory",
     "KeyWrites",
@@ -112,6 +113,7 @@ Step = KeyWrites | DeleteRange | Get | GetRange | RangeTransaction | Enqueue | E
 # The commands allowed in a log entry.
 Command = (
     KeyWrites
+    | ImportedPut
     | DeletePrefix
     | DeleteRange
     | Transaction

@@ -125,6 +125,7 @@ TOPICS = {
     ),
     "restored_locks": (*LEASES, *CLAIMS * 2, op.StopRenewals, AddJob, ClaimJob, CompleteJob),
     "level_14": (*DATA, op.ExpireOutcomes, *LEASES, *CLAIMS * 2),
+    "imports": (*PUTS, op.ImportedPut, op.ImportedPut, op.GrantLease, op.EndLease, op.SetPrefixQuota),
     "objects": (*PUTS, op.DeleteRange, *UPLOADS, *get_args(values.ValueCommands)),
 }
 

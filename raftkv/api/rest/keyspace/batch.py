@@ -26,7 +26,7 @@ from itertools import repeat
 from traceback import clear_frames
 from typing import Any, cast
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raftkv.api.pipeline.authorization import audit_denial, audit_operation, check_auditable, permit
 from raftkv.api.pipeline.reader import Reader
@@ -42,7 +42,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.kv import record
 from raftkv.kv.operations import Command, Get
-from raftkv.kv.operations.put import Written
+from raftkv.kv.operations.put import ImportedPut, LeasedPut, Written
 from raftkv.model import Applied
 from raftkv.service.consensus import WriteOutcome
 from raftkv.service.reads.barrier import LINEARIZABLE
@@ -207,7 +207,11 @@ class BatchRunner:
                 key = line.idempotency_key
                 if key is None and self._idempotency_key is not None:
                     key = _key_of_line(self._idempotency_key, number)
-                operation = prepare(request, operation, key, ttl_ms=line.idempotency_ttl_ms)
+                # The fingerprint is that of `put`, so a retry still matches after the level has risen.
+                put = operation if line.is_exported and type(operation) is LeasedPut else None
+                if put is not None and self._service.leadership.level >= ImportedPut.since:
+                    operation = ImportedPut(*astuple(put))
+                operation = prepare(request, operation, key, requested=put, ttl_ms=line.idempotency_ttl_ms)
             if access_control.audit.writes:
                 check_auditable(request, operation)
             return line if operation is line.operation else replace(line, operation=operation)

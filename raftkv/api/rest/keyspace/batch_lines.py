@@ -107,6 +107,7 @@ class Line(msgspec.Struct, frozen=True, gc=False):
     idempotency_key: bytes | None = None
     prev: bool = False  # The response includes the item that was replaced.
     idempotency_ttl_ms: int = 0
+    is_exported: bool = False
 
 
 class PlainPut(StrictBody, gc=False):
@@ -146,7 +147,7 @@ _OF_EXPORT = (
     member("create_revision", Number, "Ignored."),
     member("mod_revision", Number, "Marks a line of an export, whose `lease` is ignored."),
     member("version", Number, "Ignored."),
-    member("expires_in_ms", Number, "In a line of an export, the TTL."),
+    member("expires_in_ms", Number, "In a line of an export, the TTL. A key on a granted lease stays there."),
 )
 
 
@@ -234,7 +235,8 @@ def parse_line(line: bytes, limits: Limits) -> Line:
     operation = _fenced(key_operation(head.op, body, "line", limits, condition), body, limits)
     ttl = body.idempotency_ttl
     ttl_ms = 0 if ttl is UNSET else parse_ttl_ms(ttl, "line.idempotency_ttl", TTL_MS_MAX)
-    return Line(operation, _idempotency_key(body.idempotency_key), getattr(body, "prev", False), ttl_ms)
+    key = _idempotency_key(body.idempotency_key)
+    return Line(operation, key, getattr(body, "prev", False), ttl_ms, is_exported)
 
 
 def _fenced(operation: KeyWrites, body: Any, limits: Limits) -> KeyWrites | Fenced:
