@@ -10,7 +10,7 @@ from raftkv.errors import BadRequest
 from raftkv.kv import claims, record
 from raftkv.kv import operations as op
 from raftkv.kv.machine import Machine
-from raftkv.levels import WITH_CURRENT_RULES, WITH_OWN_CLAIMS
+from raftkv.levels import WITH_CURRENT_RULES, WITH_OWN_CLAIMS, WITH_SPARED_CLAIMS
 from raftkv.service import lock_queue
 from tests.support.seeds import seeds
 from tests.unit.kv.logs import shrink_steps
@@ -118,3 +118,33 @@ def test_only_the_old_rule_limits_the_keys_under_a_name(level, keys, monkeypatch
             lock_queue.queue_of(machine, b"a/")
     else:
         assert machine.fencing_token(b"a/") == lock_queue.claim(machine, b"a/").create_revision == token
+
+
+@pytest.mark.parametrize("seed", seeds(40))
+def test_a_fenced_deletion_spares_only_the_holders_claim(seed, monkeypatch) -> None:
+    shrink_steps(monkeypatch)
+    rng = Random(seed)
+    level = rng.choice((WITH_SPARED_CLAIMS - 1, WITH_SPARED_CLAIMS, WITH_SPARED_CLAIMS))
+    machine, twin = started(level), started(level)
+    for _ in range(30):
+        steps = [any_step(rng) for _ in range(8)]
+        run(machine, *steps)
+        run(twin, *steps)
+        lock = rng.choice(LOCKS)
+        for token, claim in machine.lock_queue(lock).first(1):
+            start, end = rng.choice(((b"", None), (lock, lock + b"\xff"), (claim, None), (b"a/", claim)))
+            spared = claim if level >= WITH_SPARED_CLAIMS else None
+            keys = [key for key in machine.items.read(start, end, 1000).keys if key != spared]
+            deletion = op.DeleteRange(start, end, limit := rng.choice((1, 2, 5, 1000)))
+            command = rng.choice((deletion, op.Transaction((), (deletion,), ())))
+            run(machine, op.Fenced(lock, token, command))
+            run(twin, op.Transaction((), tuple(map(op.Delete, keys[:limit])), ()))
+            assert contents(machine) == contents(twin)
+    assert contents(reloaded(machine)) == contents(twin)
+
+
+def contents(machine):
+    queues = [machine.lock_queue(lock).first(100) for lock in LOCKS]
+    segments = machine.history.after(max(machine.history.floor, machine.revision - 3))
+    changes = [row for each in segments for row in zip(each.revisions, each.keys, each.olds, strict=True)]
+    return machine.items.read(b"", None, 1000)[:2], list(machine.leases), queues, changes
