@@ -44,11 +44,13 @@ def grant_options(command: AnyCommand) -> AnyCommand:
     """Adds `--read`, `--write` and `--admin`. The command passes their values to `grants_of`."""
     for access, help in reversed(_HELP_BY_ACCESS.items()):  # The option that is added last is listed first.
         command = click.option(f"--{access}", multiple=True, metavar="PREFIX", help=help)(command)
-    return command
+    return yes_option(command)
 
 
-def grants_of(prefixes: Mapping[str, tuple[str, ...]]) -> list[Any]:
+def grants_of(prefixes: Mapping[str, tuple[str, ...]], *, yes: bool) -> list[Any]:
     """Returns the grants in the form that `SyncClient.create_token` takes."""
+    if "" in prefixes["read"] + prefixes["write"]:  # It may be an unset variable.
+        confirm("The empty prefix matches all keys. Grant access to all of them?", yes=yes)
     return [(access, prefix) for access in _HELP_BY_ACCESS for prefix in prefixes[access]]
 
 
@@ -81,9 +83,11 @@ If the role already exists, its permissions are replaced.""",
 )
 @output_option
 @with_client
-def set_(name: str, operator: bool, output: str, client: SyncClient, **prefixes: tuple[str, ...]) -> None:
+def set_(
+    name: str, operator: bool, yes: bool, output: str, client: SyncClient, **prefixes: tuple[str, ...]
+) -> None:
     """Create or update the role NAME. The empty prefix ('') matches all keys."""
-    grants = [*(["operator"] if operator else []), *grants_of(prefixes)]
+    grants = [*(["operator"] if operator else []), *grants_of(prefixes, yes=yes)]
     if not grants:
         raise click.UsageError(
             "the role has no permissions: specify --read, --write or --admin with a PREFIX, or --operator"

@@ -192,6 +192,8 @@ DESTRUCTIVE_COMMANDS = [
         ("queue", "delete", "mail", "1"),
         ("cluster", "values", "on"),
         ("snapshot", "prune", "--keep=1"),
+        ("token", "create", "ci", "--read", "a/", "--read", ""),
+        ("role", "set", "ci", "--write", ""),
     ],
 )
 def test_without_a_terminal_no_input_is_consent(command: tuple[str, ...], stdin: bytes) -> None:
@@ -437,8 +439,15 @@ def test_leaderless_election_is_not_reported_as_a_cluster_outage() -> None:
 
 def test_token_is_never_permanent_by_accident() -> None:
     with node(written()) as fake:
-        result = run_against(fake, "token", "create", "ci", "--read", "", "--expires-in", "0d")
+        result = run_against(fake, "token", "create", "ci", "--read", "a/", "--expires-in", "0d")
     assert (result.exit_code, fake.requests) == (2, [])
+
+
+@pytest.mark.parametrize("options", [("--read", "", "--yes"), ("--write", "a/"), ("--admin", "")])
+def test_a_grant_that_is_narrow_or_meant_needs_no_terminal(options: tuple[str, ...]) -> None:
+    with node(written()) as fake:
+        result = run_against(fake, "role", "set", "ci", *options)
+    assert (result.exit_code, [request.method for request in fake.requests]) == (0, ["PUT"])
 
 
 @pytest.mark.parametrize(
