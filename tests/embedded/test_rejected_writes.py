@@ -23,7 +23,7 @@ OPTIONS = {"touch": {"no_ttl": True}}
 @pytest.mark.parametrize("method", WRITES)
 async def test_only_the_successor_still_leads(client: Client, method: str, caplog) -> None:
     first = await client.election("shop/leader", ttl_s=600).__aenter__()
-    await client.delete_prefix("shop/leader/")
+    await client.delete(f"shop/leader/{first.lease}")
     async with client.election("shop/leader", ttl_s=600) as second:
         with pytest.raises(LockLost):
             await getattr(client, method)(*WRITES[method], lock=first, **OPTIONS.get(method, {}))
@@ -37,7 +37,7 @@ async def test_only_the_successor_still_leads(client: Client, method: str, caplo
 async def test_the_error_of_the_write_leaves_the_block_unchanged(client: Client) -> None:
     async def write() -> None:
         async with client.lock("shop/lock", ttl_s=600) as lock:
-            await client.delete_prefix("shop/lock/")
+            await client.delete(f"shop/lock/{lock.lease}")
             await client.put("shop/k", "", lock=lock)
 
     with pytest.raises(LockLost) as raised:
