@@ -17,7 +17,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Any, ClassVar, Final, Literal, Protocol, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self
 
 import msgspec
 
@@ -230,6 +230,35 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
     def size_bytes(self) -> int:
         """The size of its key and value, which counts against the limit on bytes in flight."""
         return 0
+
+
+class Wrapper(Operation, frozen=True):
+    """An operation with a field `command`, which it applies, and whose costs and requirements it has."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def command(self) -> Operation: ...
+
+    def growth(self, sizes: Sizes) -> int:
+        return self.command.growth(sizes)
+
+    def response_bytes(self, pending: PendingWrites) -> int:
+        return self.command.response_bytes(pending)
+
+    @property
+    def only_reads(self) -> bool:
+        return self.command.only_reads
+
+    def range_keys(self, machine: Machine) -> int:
+        return self.command.range_keys(machine)
+
+    def leases(self) -> Iterable[int]:
+        return self.command.leases()
+
+    @property
+    def level(self) -> int:
+        return max(self.since, self.command.level)
 
 
 class ClusterOperation(Operation, frozen=True):
