@@ -93,6 +93,11 @@ class Claims:
     def queue(self, prefix: bytes) -> LockQueue:
         return LockQueue(self._rows, prefix)
 
+    def within(self, prefix: bytes, start: Key, end: Key | None) -> list[Key]:
+        """Returns the keys of the lock's claims in the range, in key order."""
+        claims = self.queue(prefix).first(self._rows.count)
+        return sorted(key for _, key in claims if start <= key and (end is None or key < end))
+
     def leased_keys(self, prefix: bytes, items: Table) -> LockQueue:
         """Returns the lock's queue under the rule below `WITH_OWN_CLAIMS`."""
         queue, end, rows = self.queue(prefix), prefix_end(prefix), Table()

@@ -175,16 +175,17 @@ def change_role_in_turn(team: Team, grants: tuple[Grant, ...], monkeypatch: pyte
         ("DELETE", "/v1/kv?prefix=a/", None),
         ("DELETE", "/v1/leases/1", None),
         ("POST", "/v1/txn", b'{"success": [{"delete": {"prefix": "a/"}}]}'),
-        ("POST", "/v1/txn?lock=a/job&token={token}", b'{"success": [{"delete": {"prefix": "a/"}}]}'),
+        ("POST", "/v1/txn?lock=a/job&token={token}", b'{"success": [{"delete": {"prefix": "a/k"}}]}'),
     ],
 )
 async def test_a_write_in_its_turn(team: Team, grants, goes_on, method, target, body, monkeypatch) -> None:
     team.run(GrantLease(60_000, 1))
+    team.run(LeasedPut(b"a/k", b"", lease=1))
     team.run(LeasedPut(b"a/job/1", b"", lease=1))
     machine = team.node.service.machine
     change_role_in_turn(team, grants, monkeypatch)
     reply = await team.http(method, target.format(token=machine.revision), body)
-    assert (machine.keys, b'"forbidden"' in reply.body) == (int(not goes_on), not goes_on)
+    assert (machine.lookup(b"a/k") is None, b'"forbidden"' in reply.body) == (goes_on, not goes_on)
 
 
 @CHANGES

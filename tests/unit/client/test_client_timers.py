@@ -181,10 +181,10 @@ async def test_a_waiter_in_a_crowd_gives_up_only_if_no_other_gets_a_response(
 def test_a_waiter_in_a_crowd_asks_again_only_after_a_late_grant(
     runner, cluster, monkeypatch, granted_after_s: float, expected_s: list[float]
 ) -> None:
-    async def try_acquire(_: object, wait_s: float, **__: object) -> dict:
+    async def try_acquire(_: object, wait_s: float, **__: object) -> int:
         waits_s.append(wait_s)
         await asyncio.sleep(granted_after_s)
-        return {"token": 1}
+        return 1
 
     waits_s: list[float] = []
     cluster.write_s = 0.1
