@@ -184,7 +184,7 @@ def test_scaling_fails_while_the_cluster_rejects_the_job(namespace: Namespace) -
 
     root = json.dumps({"name": "root", "password": "a password"}).encode()
     token = json.loads(namespace.get(f"{namespace.url(0)}/v3/auth/authenticate", "POST", root)[1])["token"]
-    create = ("raftkv", "token", "create", "helm", "--admin", "", "-o", "json")
+    create = ("raftkv", "token", "create", "helm", "--admin", "", "--yes", "-o", "json")
     token = json.loads(namespace.execute(0, "env", f"RAFTKV_TOKEN={token}", *create))["token"]
     data = {"token": base64.b64encode(token.encode()).decode()}
     secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "kv-token"}, "data": data}

@@ -199,7 +199,7 @@ def test_up_warns_that_a_restore_needs_the_token_and_says_how_to_replace_it(tmp_
         assert "`--auth -- --auth off`" in failure
         assert "--restore-from" not in failure
         raftkv("up", "-d", "--auth", "--", "--auth", "off")
-        raftkv("token", "create", "new", "--admin", "", "--out=new-token", *client)
+        raftkv("token", "create", "new", "--admin", "", "--yes", "--out=new-token", *client)
         assert "all its nodes are ready" in raftkv("up", "-d", "--auth", "--", "--auth", "off")
         assert "running, but not with --auth." in raftkv("up", "-d", "--auth")
         raftkv("down")

@@ -49,7 +49,7 @@ def grant_options(command: AnyCommand) -> AnyCommand:
 
 def grants_of(prefixes: Mapping[str, tuple[str, ...]], *, yes: bool) -> list[Any]:
     """Returns the grants in the form that `SyncClient.create_token` takes."""
-    if "" in prefixes["read"] + prefixes["write"]:  # It may be an unset variable.
+    if any("" in each for each in prefixes.values()):  # It may be an unset variable.
         confirm("The empty prefix matches all keys. Grant access to all of them?", yes=yes)
     return [(access, prefix) for access in _HELP_BY_ACCESS for prefix in prefixes[access]]
 

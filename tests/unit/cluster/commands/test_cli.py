@@ -194,6 +194,7 @@ DESTRUCTIVE_COMMANDS = [
         ("snapshot", "prune", "--keep=1"),
         ("token", "create", "ci", "--read", "a/", "--read", ""),
         ("role", "set", "ci", "--write", ""),
+        ("token", "create", "ci", "--admin", ""),
     ],
 )
 def test_without_a_terminal_no_input_is_consent(command: tuple[str, ...], stdin: bytes) -> None:
@@ -443,7 +444,7 @@ def test_token_is_never_permanent_by_accident() -> None:
     assert (result.exit_code, fake.requests) == (2, [])
 
 
-@pytest.mark.parametrize("options", [("--read", "", "--yes"), ("--write", "a/"), ("--admin", "")])
+@pytest.mark.parametrize("options", [("--read", "", "--yes"), ("--write", "a/"), ("--admin", "a/")])
 def test_a_grant_that_is_narrow_or_meant_needs_no_terminal(options: tuple[str, ...]) -> None:
     with node(written()) as fake:
         result = run_against(fake, "role", "set", "ci", *options)
