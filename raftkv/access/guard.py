@@ -43,6 +43,7 @@ from raftkv.access.token_cache import TokenCache
 from raftkv.errors import NotReady, Overloaded, Unauthenticated
 from raftkv.kv.tokens import TokenTable, User
 from raftkv.system.clock import Deadline, seconds_until
+from raftkv.system.futures import cancel_all
 
 if TYPE_CHECKING:  # Importing PyJWT is slow, and most nodes have no issuer.
     from raftkv.access.issuers import Issuers
@@ -192,10 +193,7 @@ class Guard:
 
     async def close(self) -> None:
         """Stops all checks that are in progress."""
-        tasks = list(self._verifying.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._verifying.values())
 
     def _outdated(self, caller: Caller) -> Unauthenticated:
         """Returns the error for a request whose credentials are no longer valid. That is Superseded if the

@@ -42,6 +42,7 @@ from raftkv.client.transport.downloads import BLOCK_BYTES
 from raftkv.client.transport.requests import requests_of
 from raftkv.client.writes import Writes
 from raftkv.system.clock import now_s
+from raftkv.system.futures import cancel_all
 from raftkv.system.threads import in_thread
 
 Existing: TypeAlias = Literal["fail", "overwrite", "skip"]
@@ -407,9 +408,7 @@ class _Copy:
             await asyncio.gather(*in_flight, return_exceptions=True)
             raise
         finally:
-            for task in in_flight:
-                task.cancel()
-            await asyncio.gather(*in_flight, return_exceptions=True)
+            await cancel_all(in_flight)
         return done
 
     async def _write(self, pairs: Sequence[Pair]) -> int:

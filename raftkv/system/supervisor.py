@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Final
 
+from raftkv.system.futures import cancel_all
+
 log = logging.getLogger("raftkv.node")
 
 BACKOFF_S_FIRST: Final = 0.1
@@ -55,9 +57,7 @@ class Supervisor:
     async def stop(self) -> None:
         """Cancels all jobs, and waits until they have ended. Idempotent."""
         self._stopped = True
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     async def _repeat(self, job: str, step: Step) -> None:
         while True:

@@ -58,6 +58,7 @@ from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.writes.dispatch import NODE_OWNER
 from raftkv.system.build import VERSION
 from raftkv.system.clock import deadline_in
+from raftkv.system.futures import cancel_all
 
 if TYPE_CHECKING:
     from raftkv.access.issuers import Issuers
@@ -342,7 +343,7 @@ class ApiServer:
         await _until_zero(self._close_idle_connections, timeout_s)
         self.fail_writes()
         self.abort()
-        await self._end_tasks()
+        await cancel_all(self._tasks)
         await self.access_control.close()
         self.hasher.close()
         await self._snapshot_operations.close()
@@ -401,12 +402,6 @@ class ApiServer:
                 task.result()
             except asyncio.CancelledError as error:
                 error.__traceback__ = None
-
-    async def _end_tasks(self) -> None:
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
     def check_timeouts(self) -> None:
         """Enforces timeouts on every connection, and repeats once a second until the server closes."""

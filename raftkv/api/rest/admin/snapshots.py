@@ -27,6 +27,7 @@ from raftkv.errors import BadRequest, Draining, InternalError, Overloaded, Raftk
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service.consensus import Snapshots
 from raftkv.storage.snapshot.codec import encode_manifest, index_and_revision, is_snapshot_id
+from raftkv.system.futures import cancel_all
 
 OPERATIONS_MAX = 100  # how many finished operations are remembered
 CHUNKS_SENT_MAX = 4  # the limit on concurrent chunks; each holds about 8 MiB until the client has read it
@@ -151,10 +152,7 @@ class Operations:
         return json_response(200, operation)
 
     async def close(self) -> None:
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._tasks.values())
 
     def _join_or_start(
         self, kind: str, work: Callable[[], Awaitable[object]], base_url: str = ""
