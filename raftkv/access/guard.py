@@ -43,7 +43,7 @@ from raftkv.access.token_cache import TokenCache
 from raftkv.errors import NotReady, Overloaded, Unauthenticated
 from raftkv.kv.tokens import TokenTable, User
 from raftkv.system.clock import Deadline, seconds_until
-from raftkv.system.futures import cancel_all
+from raftkv.system.futures import cancel_all, retrieve_error
 
 if TYPE_CHECKING:  # Importing PyJWT is slow, and most nodes have no issuer.
     from raftkv.access.issuers import Issuers
@@ -231,8 +231,7 @@ class Guard:
 
     def _on_verified(self, digest: bytes, task: asyncio.Task[None]) -> None:
         self._verifying.pop(digest, None)
-        if not task.cancelled():
-            task.exception()  # marks the error as seen: the requests that waited got it, or are gone
+        retrieve_error(task)  # marks the error as seen: the requests that waited got it, or are gone
 
     async def _verify(self, digest: bytes, text: str, address: str) -> None:
         parts = split(text)

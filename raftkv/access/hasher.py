@@ -25,6 +25,7 @@ from raftkv.access.secret import RANDOM_SECRET_COST, completed, hashed, is_secre
 from raftkv.budget import Budget
 from raftkv.errors import Overloaded
 from raftkv.kv.tokens import Token, User
+from raftkv.system.futures import retrieve_error
 from raftkv.system.threads import DaemonExecutor
 
 T = TypeVar("T")
@@ -108,8 +109,7 @@ class Hasher:
 
     def _on_password_checked(self, key: object, task: asyncio.Task[Any]) -> None:
         del self._password_checks[key]
-        if not task.cancelled():
-            task.exception()  # marks the error as seen: the requests that waited got it, or are gone
+        retrieve_error(task)  # marks the error as seen: the requests that waited got it, or are gone
 
     async def _attempt(self, job: Callable[[], T], client: str) -> T:
         """Runs a check. If it returns False or None, the client is throttled before its next one."""

@@ -322,8 +322,7 @@ class Body:
         if not self.ended:
             self._arrival = _FAILED
             self._failure = error
-        if self._hangup is not None and not self._hangup.done():
-            self._hangup.set_result(None)
+        wake(self._hangup)
         self._wake_handler()
 
     def reject(self, error: RaftkvError) -> bool:
