@@ -26,7 +26,7 @@ from cluster.commands.backups.store_options import (
     target_options,
 )
 from cluster.commands.connection import given_connection_options
-from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
+from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER, exit_with
 from cluster.commands.keys.export_file import ExportFile, export_file_options
 from cluster.commands.keys.selection import Keys, keys_options
 from cluster.commands.output import (
@@ -93,10 +93,7 @@ def export(keys: Keys, file: ExportFile, store_options: StoreOptions, target: Ta
     url, target = location.url, location.complete(target)
     with past_state(url, target) as (recovered, objects):
         if keys.key is not None and recovered.machine.get(keys.start) is None:
-            click.echo(
-                f"raftkv: {escaped(key_text(keys.start))} did not exist at that restore point", err=True
-            )
-            sys.exit(EXIT_NOT_FOUND)
+            exit_with(EXIT_NOT_FOUND, f"{escaped(key_text(keys.start))} did not exist at that restore point")
         file.save(_export_lines(recovered.machine, keys, objects))
 
 
@@ -161,8 +158,7 @@ def diff(
                 changed = read_history(store, cluster or running_cluster, read, bar.report, bar.show)
         except NotRestorable as error:
             # The error suggests an option of a restore, which this command spells differently.
-            click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
-            sys.exit(EXIT_OTHER)
+            exit_with(EXIT_OTHER, str(error).replace("--to-index ", "index:"))
         if output == "json":
             for change in changed:
                 print_json(_difference_json(change))

@@ -10,7 +10,6 @@ The options for encryption are not passed to the command. Their callbacks leave 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -27,6 +26,7 @@ from cluster.commands.exit_codes import (
     EXIT_PRECONDITION,
     EXIT_UNAVAILABLE,
     EXIT_USAGE,
+    exit_with,
 )
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -277,8 +277,7 @@ def exit_on_raftkv_error() -> Iterator[None]:
     try:
         yield
     except RaftkvError as error:
-        click.echo(f"raftkv: {error}", err=True)
-        sys.exit(_exit_code(error))
+        exit_with(_exit_code(error), str(error))
 
 
 def _exit_code(error: RaftkvError) -> int:

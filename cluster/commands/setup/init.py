@@ -29,7 +29,7 @@ from click.core import ParameterSource
 from cluster.commands.access.context import store_context, stored_context
 from cluster.commands.arguments import Number
 from cluster.commands.confirmation import confirm, yes_option
-from cluster.commands.exit_codes import EXIT_NOT_FOUND
+from cluster.commands.exit_codes import EXIT_NOT_FOUND, exit_with
 from cluster.commands.failures import exit_on_error
 from cluster.commands.wording import warn
 from cluster.deployment.directory import PLAN_FILE, WHEELS, ClusterDirectory
@@ -492,8 +492,7 @@ def _is_host_of(plan: DeploymentPlan, name: str, host: str) -> bool:
 
 def _exit_if_unknown(plan: DeploymentPlan, name: str) -> None:
     if name not in plan.hosts:
-        click.echo(f"raftkv: there is no host {name}; the hosts are {', '.join(plan.hosts)}", err=True)
-        sys.exit(EXIT_NOT_FOUND)
+        exit_with(EXIT_NOT_FOUND, f"there is no host {name}; the hosts are {', '.join(plan.hosts)}")
 
 
 def with_host(plan: DeploymentPlan, host: str) -> tuple[DeploymentPlan, str]:
