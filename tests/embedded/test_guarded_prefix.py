@@ -31,10 +31,11 @@ def test_the_holder_keeps_its_lock(blocking, prefix, count, is_fenced) -> None:
     assert list(blocking.list(prefix)) == []
 
 
-def test_a_fenced_transaction_keeps_it_too(blocking) -> None:
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_a_transaction_keeps_it_too(blocking, is_fenced) -> None:
     with blocking.lock("shop/cart") as lock:
         steps = [{"delete": {"prefix": "shop/cart/"}}, {"put": {"key": "shop/cart/new", "value": "y"}}]
-        blocking.txn(success=steps, lock=lock)
+        blocking.txn(success=steps, lock=lock if is_fenced else None)
         assert holder(blocking) == lock.token
     assert [item.key for item in blocking.list("shop/cart/")] == ["shop/cart/new"]
 
