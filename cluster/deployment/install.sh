@@ -80,8 +80,11 @@ voters=$listed
 if [ -f "$here/../cluster.json" ]; then # otherwise the folder was copied out of the cluster's directory
     [ ! -w "$here/.." ] || take_turn
     # A host that is cut off can't see the others' quorum, and its recovery would shut them down.
-    if [ "${1:-}" = --recover ] && ask kv list --limit 1 --keys-only --timeout 5 >/dev/null 2>&1; then
-        fail "the cluster has a quorum. Reconnect $name, or use raftkv init --replace for lost hosts. Nothing was changed."
+    if [ "${1:-}" = --recover ]; then
+        answer=$(ask kv list --limit 1 --keys-only --timeout 5 2>&1) &&
+            fail "the cluster has a quorum. Reconnect $name, or use raftkv init --replace for lost hosts. Nothing was changed."
+        [ $? = 5 ] || [ $force = yes ] ||
+            fail "could not check for a quorum: $answer. Correct that, or add --force if the quorum is certainly lost."
     fi
     # Only --restore, --recover and --drill leave arguments, and they need no list of voters.
     if [ $# -eq 0 ] && table=$(ask member list 2>/dev/null); then

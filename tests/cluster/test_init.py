@@ -314,16 +314,26 @@ def test_auto_restore_needs_a_new_member_list_installed_on_every_host(
         assert [word for word in result.stdout.split() if word.endswith("install.sh")] == expected
 
 
-@pytest.mark.parametrize("has_quorum", [True, False])
-def test_no_host_is_recovered_while_the_workstation_sees_a_quorum(tmp_path: Path, has_quorum: bool) -> None:
+@pytest.mark.parametrize(
+    ("code", "options", "expected"),
+    [
+        (0, (), "has a quorum"),
+        (0, ("--force",), "has a quorum"),
+        (5, (), "reached"),
+        (2, (), "could not check"),
+        (127, (), "could not check"),
+        (127, ("--force",), "reached"),
+    ],
+)
+def test_a_host_is_recovered_only_if_the_workstation_sees_no_quorum(tmp_path, code, options, expected):
     run("init", "--dir=prod", *THREE)
-    for name, script in {"raftkv": f"exit {0 if has_quorum else 5}", "ssh": "cat; echo reached >&2"}.items():
+    for name, script in {"raftkv": f"exit {code}", "ssh": "cat; echo reached >&2"}.items():
         (tmp_path / name).write_text(f"#!/bin/sh\nexec >/dev/null\n{script}\n")
         (tmp_path / name).chmod(0o700)
-    words = ["env", f"PATH={tmp_path}:/usr/bin:/bin", "prod/kv3/install.sh", "--recover"]
+    words = ["env", f"PATH={tmp_path}:/usr/bin:/bin", "prod/kv3/install.sh", "--recover", *options]
     done = subprocess.run(words, input="", capture_output=True, text=True, check=False)
-    assert done.returncode == 2 * has_quorum
-    assert ("has a quorum" in done.stderr, "reached" in done.stderr) == (has_quorum, not has_quorum)
+    assert expected in done.stderr
+    assert (done.returncode, "reached" in done.stderr) == ((0, True) if expected == "reached" else (2, False))
 
 
 def test_a_setting_that_only_tomlkit_parses_does_not_fail_a_removal(monkeypatch: pytest.MonkeyPatch) -> None:
