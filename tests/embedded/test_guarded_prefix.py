@@ -40,6 +40,12 @@ def test_a_transaction_keeps_it_too(blocking, is_fenced) -> None:
     assert [item.key for item in blocking.list("shop/cart/")] == ["shop/cart/new"]
 
 
+def test_the_fence_may_be_that_of_another_lock(blocking) -> None:
+    with blocking.election("shop/leader") as leader, blocking.lock("shop/cart") as lock:
+        assert blocking.delete_prefix("shop/cart/", lock=leader).deleted == 2
+        assert holder(blocking) == lock.token
+
+
 @pytest.mark.parametrize("is_inherited", [False, True])
 def test_another_client_revokes_it_unless_it_runs_under_it(blocking, monkeypatch, is_inherited) -> None:
     with blocking.lock("shop/cart") as lock, SyncClient(blocking.endpoints) as other:
