@@ -5,7 +5,7 @@ block the event loop or flood the log.
 
     addresses.py      parses and formats host names and ports
     resolver.py       resolves names off the event loop
-    servers.py        closes a listening socket
+    servers.py        explains bind errors, and closes a listening socket
     tls/              TLS contexts, certificate reloading and handshakes
     throttled_log.py  limits log lines that a remote peer can cause
 

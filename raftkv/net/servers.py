@@ -1,9 +1,13 @@
-"""Closes a listening socket without leaking a connection that has just been accepted."""
+"""Explains why a listening socket can't be opened, and closes one without leaking a new connection."""
 
 from __future__ import annotations
 
 import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
+from raftkv.errors import ConfigError
 from raftkv.net.tls.port import SecurePort
 
 
@@ -20,3 +24,15 @@ def stop_listening(server: asyncio.Server | SecurePort) -> None:
         loop.call_soon(server.close)
     else:
         server.close()
+
+
+@contextmanager
+def explain_bind_errors(flag: str, host: str, port: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno else str(error)
+        raise ConfigError(
+            f"{flag} {host}:{port}: can't listen there: {reason}. Choose another address for {flag}, or "
+            "stop any program that uses this one"
+        ) from error

@@ -26,7 +26,7 @@ from raftkv.access.sign_ins import SignIns
 from raftkv.api.http.connection import RETIRED, SERVING, STOP_ANNOUNCED, AnyConnection, Flusher
 from raftkv.api.http.http1 import Http1Connection
 from raftkv.api.http.http2 import Http2Connection
-from raftkv.api.http.listeners import Listeners, explain_bind_errors
+from raftkv.api.http.listeners import Listeners
 from raftkv.api.http.response_heads import ResponseHeads
 from raftkv.api.pipeline.accounting import ClientAccounting
 from raftkv.api.pipeline.authentication import AccessControl
@@ -51,6 +51,7 @@ from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
 from raftkv.metrics import Metrics, Source
+from raftkv.net.servers import explain_bind_errors
 from raftkv.net.tls.credentials import Security
 from raftkv.service import resources
 from raftkv.service.kv_service import KVService

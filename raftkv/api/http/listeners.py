@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import resource
 import socket
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from raftkv.config.limits import Limits
-from raftkv.errors import ConfigError
 from raftkv.net.addresses import both_families
 from raftkv.net.servers import stop_listening
 from raftkv.net.tls.credentials import Credentials
@@ -103,15 +101,3 @@ def connections_within(limits: Limits, open_files: int) -> Limits:
         return limits
     log.warning("connections_capped max=%d open_files=%d", cap, open_files)
     return replace(limits, connections_max=cap)
-
-
-@contextmanager
-def explain_bind_errors(flag: str, host: str, port: int) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        reason = os.strerror(error.errno) if error.errno else str(error)
-        raise ConfigError(
-            f"{flag} {host}:{port}: can't listen there: {reason}. Choose another address for {flag}, or "
-            "stop any program that uses this one"
-        ) from error

@@ -28,9 +28,8 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import TypeVar, cast
 
-from raftkv.errors import ConfigError
 from raftkv.net.addresses import both_families
-from raftkv.net.servers import stop_listening
+from raftkv.net.servers import explain_bind_errors, stop_listening
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import SecurePort, listening_socket
 from raftkv.node.peers.admission import Hello, Rejection, check_duplicate
@@ -98,14 +97,8 @@ class Listener:
 
     async def open(self, host: str, port: int) -> None:
         """Raises ConfigError if the address cannot be bound."""
-        try:
+        with explain_bind_errors("--raft", host, port):
             self._server = await self._listen(host, port)
-        except OSError as error:
-            reason = os.strerror(error.errno) if error.errno else str(error)
-            raise ConfigError(
-                f"--raft {host}:{port}: can't listen there: {reason}. Choose another address for --raft, or "
-                "stop any program that uses this one"
-            ) from error
 
     async def _listen(self, host: str, port: int) -> asyncio.Server | SecurePort:
         credentials, limits = self._context.credentials, self._context.limits
