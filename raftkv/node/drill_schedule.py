@@ -28,7 +28,7 @@ from raftkv.node.drill import MEMORY_SHARE, Request
 from raftkv.raft.engine import Engine
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.system.build import VersionReplaced, check_version
-from raftkv.system.futures import callback_for
+from raftkv.system.futures import outcome_of
 
 log = logging.getLogger("raftkv.backup")
 
@@ -88,10 +88,8 @@ class Drills:
             # Raises if another release was installed since startup, because the drill's process would run
             # that release.
             check_version()
-            created: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
-            self._engine.compaction.request(callback_for(created))
             async with asyncio.timeout(SECONDS_MAX):
-                problem = await self._restore(await created)
+                problem = await self._restore(await outcome_of(self._engine.compaction.request))
         except VersionReplaced as error:  # It says nothing about the backup, so it raises no alarm.
             log.warning("drill_skipped node=%s reason=%s", self._engine.name, error)
             return
