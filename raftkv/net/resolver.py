@@ -16,14 +16,13 @@ Only members and endpoints are resolved. They are few, so the cache is never evi
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ipaddress
 import socket
 import threading
 from collections.abc import Callable
 from typing import TypedDict
 
-from raftkv.system.futures import wait_for_any
+from raftkv.system.futures import call_on, wait_for_any
 
 
 class Address(TypedDict):
@@ -106,8 +105,7 @@ class Resolver:
                 outcome = self._lookup(host)
             except OSError as error:
                 outcome = error
-            with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
-                loop.call_soon_threadsafe(self._on_resolved, host, outcome, began_at)
+            call_on(loop, lambda: self._on_resolved(host, outcome, began_at))
 
         try:
             threading.Thread(target=run_lookup, name=f"lookup of {host}", daemon=True).start()

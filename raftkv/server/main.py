@@ -14,7 +14,6 @@ import logging
 import os
 import signal
 import sys
-from contextlib import suppress
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -36,6 +35,7 @@ from raftkv.service import resources
 from raftkv.service.capacity import SHORT_FACTOR
 from raftkv.system.build import SameVersionImports
 from raftkv.system.etcd_directory import reject_unrestored
+from raftkv.system.futures import call_on
 
 log = logging.getLogger("raftkv.server")
 
@@ -81,8 +81,7 @@ def _collect_garbage(config: Config, loop: asyncio.AbstractEventLoop) -> None:
     skipped if the shortage is caused by other processes.
     """
     if _memory_is_low(config, only_own=True):
-        with suppress(RuntimeError):  # The loop is closed.
-            loop.call_soon_threadsafe(gc.collect)
+        call_on(loop, gc.collect)
 
 
 def _memory_is_low(config: Config, *, only_own: bool = False) -> bool:
