@@ -51,7 +51,7 @@ _TUNNEL_PREFIX = bytes([KIND_TUNNEL])
 class LinkStatus(NamedTuple):
     peer: str
     round_trip_s: float | None  # None if it has not been measured
-    backlog_bytes: int
+    backlog_bytes: int  # the bytes that `send` has accepted and the kernel has not
 
 
 class Transport:
@@ -214,11 +214,6 @@ class Transport:
 
     def connected(self, peer: str) -> bool:
         return self._link(peer) is not None
-
-    def backlog_bytes(self, peer: str) -> int:
-        """Returns the number of bytes that `send` has accepted and the kernel has not."""
-        link = self._link(peer)
-        return 0 if link is None else link.backlog_bytes()
 
     def links(self) -> Iterator[LinkStatus]:
         """Yields the status of each outbound connection that is up."""

@@ -33,7 +33,7 @@ async def test_a_link_carries_segments_and_is_measured_only_while_it_is_up() -> 
         assert (list(transport.links()), transport.problem("n2")) == ([], "not connected yet")
         for name in ("n2", "stranger"):
             assert not transport.send_segment(name, segments[0])
-            assert (transport.round_trip_s(name), transport.backlog_bytes(name)) == (None, 0)
+            assert transport.round_trip_s(name) is None
             assert not transport.uses_old_secret(name)
         await connected(n1, n2)
         assert all(transport.send_segment("n2", segment) for segment in segments)

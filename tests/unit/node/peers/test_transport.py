@@ -92,7 +92,7 @@ def test_send_reports_undeliverable_messages(loop: str) -> None:
             n1.transport.set_members([n1.member, Member("n2", "127.0.0.1:1", "http://n2")])
             assert not n1.transport.send("n2", Echo(1, 1))
             await until(lambda: "can't connect to 127.0.0.1:1" in n1.transport.problem("n2"))
-            assert n1.transport.backlog_bytes("n2") == 0
+            assert n1.backlog_bytes("n2") == 0
 
     run(loop, main())
 
@@ -342,8 +342,8 @@ def test_a_peer_that_does_not_read_is_disconnected_at_the_backlog_limit(loop: st
             accepted.pause_reading()
             backlog = 0
             while n1.transport.send("n2", part):
-                assert n1.transport.backlog_bytes("n2") < 4_000_000
-                backlog = max(backlog, n1.transport.backlog_bytes("n2"))
+                assert n1.backlog_bytes("n2") < 4_000_000
+                backlog = max(backlog, n1.backlog_bytes("n2"))
                 await asyncio.sleep(0)
             assert backlog > 2_000_000
             await until(lambda: n1.links[:2] == ["+n2", "-n2"])

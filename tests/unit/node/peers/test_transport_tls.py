@@ -93,7 +93,7 @@ def test_the_backlog_of_a_slow_peer_is_counted_over_tls(loop: str, certificates:
             sent = 0
             while n1.transport.send("n2", part):
                 sent += 1
-                assert n1.transport.backlog_bytes("n2") <= limits.backlog_bytes_max + 2 * len(part.data)
+                assert n1.backlog_bytes("n2") <= limits.backlog_bytes_max + 2 * len(part.data)
                 await asyncio.sleep(0)
             assert sent < 100  # The limit and the kernel's buffers hold fewer 1 MiB messages.
             await until(lambda: "-n2" in n1.links)
