@@ -383,7 +383,6 @@ class PrefixView(RangeView):
         return lock_queue.claims(self.machine, self.start)
 
     def holder(self) -> Item | None:
-        self.recheck()
         return lock_queue.claim(self.machine, self.start)
 
     def next_holders(self) -> tuple[list[tuple[int, Item]], int]:
@@ -397,7 +396,6 @@ class LockView(View):
     """The claims of the lock with the prefix `start`, without their values."""
 
     def claim(self, token: int) -> Item | None:
-        self.recheck()
         claim = lock_queue.claim(self.machine, self.start, token)
         return None if claim is None else replace(claim, value=b"", reference=None)
 
