@@ -37,6 +37,7 @@ import boto3
 import botocore.session
 from botocore.config import Config
 from botocore.exceptions import ClientError
+from botocore.loaders import create_loader
 
 from raftkv.backup.buckets.bucket import CONCURRENCY, Register, run_concurrently
 from raftkv.backup.buckets.progress import Abandoned, read_stream
@@ -46,6 +47,8 @@ from raftkv.errors import SnapshotMissing, StoreUnavailable
 
 T = TypeVar("T")
 
+# Each loader caches about 25 MiB of AWS's service descriptions, and a restore opens its store several times.
+_LOADER: Final = create_loader()
 
 # These add up to less than 30 s, after which the status reports the store as hung. The first two limit each
 # wait on the socket. They are multiplied for a large upload, because the kernel buffers megabytes of it,
@@ -308,7 +311,6 @@ class _Connection:
         self._bucket = bucket
         self._lock = threading.Lock()  # guards `_clients`
         self._clients: dict[int, Any] = {}  # One boto3 client for each timeout multiplier.
-        self._loader: Any = None
         self._refused_at: float | None = None  # Since when the server has refused connections.
 
     def close(self) -> None:
@@ -363,9 +365,8 @@ class _Connection:
     def _connected(self, factor: int = 1) -> Any:
         with self._lock:
             if factor not in self._clients:
-                core = botocore.session.Session()  # Without the first one's loader, each would cost 5 MB.
-                self._loader = self._loader or core.get_component("data_loader")
-                core.register_component("data_loader", self._loader)
+                core = botocore.session.Session()
+                core.register_component("data_loader", _LOADER)
                 session = boto3.session.Session(botocore_session=core)
                 self._clients[factor] = session.client("s3", config=_config(factor))
             return self._clients[factor]

@@ -1,10 +1,10 @@
-"""Which lifecycle rules and versioning settings of a bucket harm a store."""
+"""Which lifecycle rules and versioning settings of a bucket harm a store, and what its clients share."""
 
 from __future__ import annotations
 
 import pytest
 
-from raftkv.backup.buckets.s3 import harmful_rules, keeps_old_versions
+from raftkv.backup.buckets.s3 import _Connection, harmful_rules, keeps_old_versions
 
 EXPIRES = {"Status": "Enabled", "Expiration": {"Days": 30}}
 EXPIRES_VERSIONS = {"Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
@@ -47,3 +47,11 @@ def test_a_harmful_rule_is_named_with_what_it_does_and_when() -> None:
         "the lifecycle rule 'tidy' deletes objects after 30 days",
         "a lifecycle rule moves objects to GLACIER from 2030-01-01 on",
     ]
+
+
+def test_a_process_loads_the_description_of_s3_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each copy would take the memory that an automatic restore needs for the data."""
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "unused")
+    first, second = (_Connection(f"s3://{name}", name)._connected().meta.service_model for name in "ab")
+    assert first.metadata is second.metadata
