@@ -93,8 +93,10 @@ class Claims:
     def queue(self, prefix: bytes) -> LockQueue:
         return LockQueue(self._rows, prefix)
 
-    def first_key(self, start: Key, end: Key | None) -> Key | None:
-        return next(iter(self._row_of.read(start, end, 1).keys), None)
+    def within(self, prefix: bytes, start: Key, end: Key | None) -> list[Key]:
+        """Returns the keys of the lock's claims in the range, in key order."""
+        claims = self.queue(prefix).first(self._rows.count)
+        return sorted(key for _, key in claims if start <= key and (end is None or key < end))
 
     def leased_keys(self, prefix: bytes, items: Table) -> LockQueue:
         """Returns the lock's queue under the rule below `WITH_OWN_CLAIMS`."""

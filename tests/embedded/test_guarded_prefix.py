@@ -40,10 +40,20 @@ def test_a_transaction_keeps_it_too(blocking, is_fenced) -> None:
     assert [item.key for item in blocking.list("shop/cart/")] == ["shop/cart/new"]
 
 
-def test_the_fence_may_be_that_of_another_lock(blocking) -> None:
-    with blocking.election("shop/leader") as leader, blocking.lock("shop/cart") as lock:
-        assert blocking.delete_prefix("shop/cart/", lock=leader).deleted == 2
-        assert holder(blocking) == lock.token
+@pytest.mark.parametrize("is_fenced_by_job", [False, True])
+async def test_a_deleted_job_loses_its_fence(client, is_fenced_by_job) -> None:
+    async def work() -> None:
+        async with queue.take() as job:
+            prefix, lock = ("shop/mail/", job) if is_fenced_by_job else ("shop/", None)
+            await client.delete_prefix(prefix, lock=lock)
+            assert [item async for item in client.list("shop/mail/")] == []
+            await client.put("shop/late", "", lock=job)
+
+    queue = client.queue("shop/mail", ttl_s=600)
+    await queue.put("")
+    async with client.lock("shop/cart"):
+        with pytest.raises(LockLost):
+            await work()
 
 
 @pytest.mark.parametrize("is_inherited", [False, True])

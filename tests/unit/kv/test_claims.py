@@ -121,7 +121,7 @@ def test_only_the_old_rule_limits_the_keys_under_a_name(level, keys, monkeypatch
 
 
 @pytest.mark.parametrize("seed", seeds(40))
-def test_a_fenced_deletion_spares_exactly_the_claims(seed, monkeypatch) -> None:
+def test_a_fenced_deletion_spares_only_the_claims_of_its_lock(seed, monkeypatch) -> None:
     shrink_steps(monkeypatch)
     rng = Random(seed)
     level = rng.choice((WITH_SPARED_CLAIMS - 1, WITH_SPARED_CLAIMS, WITH_SPARED_CLAIMS))
@@ -133,7 +133,8 @@ def test_a_fenced_deletion_spares_exactly_the_claims(seed, monkeypatch) -> None:
         lock = rng.choice(LOCKS)
         for token, claim in machine.lock_queue(lock).first(1):
             start, end = rng.choice(((b"", None), (lock, lock + b"\xff"), (claim, None), (b"a/", claim)))
-            spared = {key for _, key in machine.leases.lock_keys() if level >= WITH_SPARED_CLAIMS}
+            queue = machine.lock_queue(lock).first(100) if level >= WITH_SPARED_CLAIMS else []
+            spared = {key for _, key in queue}
             keys = [key for key in machine.items.read(start, end, 1000).keys if key not in spared]
             deletion = op.DeleteRange(start, end, limit := rng.choice((1, 2, 5, 1000)))
             command = rng.choice((deletion, op.Transaction((), (deletion,), ())))
