@@ -39,7 +39,7 @@ DIGITS_MAX: Final = 19  # Every such number fits into 64 bits.
 SKIPPED_KEYS_MIN: Final = 16  # A search that skips fewer keys is cheaper than maintaining an index.
 INDEXES_MAX: Final = 4_096
 
-_JOB_LOCK: Final = re.compile(rb"/fence/\d{%d,}/\Z" % NUMBER_DIGITS)
+JOB_LOCK: Final = re.compile(rb"/fence/\d{%d,}/\Z" % NUMBER_DIGITS)  # ends the prefix of a job's lock
 _INDEXED_FOLDER: Final = re.compile(rb"/(?:jobs|taken)(?=/)")
 # The keys of a queue such as `shop/jobs` are not jobs of the queue `shop`.
 _NESTED_KEY: Final = re.compile(
@@ -72,10 +72,6 @@ class JobKeys:
 
     def fence(self, lease: int) -> Key:
         return b"%b/%x" % (self.lock, lease)
-
-
-def is_job_lock(prefix: bytes) -> bool:
-    return _JOB_LOCK.search(prefix) is not None
 
 
 def range_of(folder: Key, start: bytes = b"") -> tuple[Key, Key]:
