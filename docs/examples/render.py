@@ -20,10 +20,10 @@ with SyncClient() as client, client.mirror("shop/config/", wait=False) as config
             new.write_text(json.dumps({key: snapshot.text(key) for key in snapshot}))
             if target.exists():
                 old = target.stat()
-                if os.geteuid() == 0:
-                    os.chown(new, old.st_uid, old.st_gid)
-                elif old.st_mode & (stat.S_IRGRP | stat.S_IROTH) == stat.S_IRGRP:  # A reader needs the group.
-                    os.chown(new, -1, old.st_gid)
+                if not old.st_mode & stat.S_IROTH:  # Its readers need the same owner and group.
+                    owner = old.st_uid if os.geteuid() == 0 else -1
+                    group = old.st_gid if old.st_mode & stat.S_IRGRP else -1
+                    os.chown(new, owner, group)
                 new.chmod(old.st_mode)
             new.replace(target)
             subprocess.run(sys.argv[1:], check=True)
