@@ -40,6 +40,12 @@ def test_a_transaction_keeps_it_too(blocking, is_fenced) -> None:
     assert [item.key for item in blocking.list("shop/cart/")] == ["shop/cart/new"]
 
 
+def test_the_outermost_name_is_spared_whichever_lock_is_older(blocking) -> None:
+    with blocking.lock("shop/cart/7"), blocking.lock("shop/cart") as lock:
+        blocking.delete_prefix("shop/cart/")
+        assert holder(blocking) == lock.token
+
+
 @pytest.mark.parametrize("is_fenced_by_job", [False, True])
 async def test_a_deleted_job_loses_its_fence(client, is_fenced_by_job) -> None:
     async def work() -> None:
