@@ -61,3 +61,15 @@ async def test_a_connection_that_is_left_to_the_parent_is_not_closed(get: Get, i
     protocol.close()
     assert transport.is_closing() != is_forked
     transport.close()
+
+
+async def test_the_client_closes_a_stream_and_does_not_ask_the_server_to() -> None:
+    """aiohttp drops what its paused parser holds if the end of a TLS connection arrives with it."""
+    connections, links = Connections({}, None), (Link(), Link())
+    async with FakeNode(Reply(200, b"{}")) as node:
+        for link in links:
+            async with (await connections.open("GET", URL(node.url), None, {}, link=link)).stream as stream:
+                await stream.read()
+                assert stream.request_info.headers["Connection"] == "keep-alive"
+        await connections.close()
+    assert [link.is_reused for link in links] == [False, False]
