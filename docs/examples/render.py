@@ -20,10 +20,8 @@ with SyncClient() as client, client.mirror("shop/config/", wait=False) as config
             new.write_text(json.dumps({key: snapshot.text(key) for key in snapshot}))
             if target.exists():
                 old = target.stat()
-                if not old.st_mode & stat.S_IROTH:  # Its readers need the same owner and group.
-                    owner = old.st_uid if os.geteuid() == 0 else -1
-                    group = old.st_gid if old.st_mode & stat.S_IRGRP else -1
-                    os.chown(new, owner, group)
+                if not old.st_mode & stat.S_IROTH:  # Keep each ID that a reader needs. Root needs none.
+                    os.chown(new, old.st_uid or -1, old.st_gid if old.st_mode & stat.S_IRGRP else -1)
                 new.chmod(old.st_mode)
             new.replace(target)
             subprocess.run(sys.argv[1:], check=True)

@@ -1,4 +1,4 @@
-"""The manual's `render.py` makes its file no more readable than it was."""
+"""The manual's `render.py` neither gives its file a reader nor takes one away."""
 
 import json
 import os
@@ -10,40 +10,41 @@ from pathlib import Path
 import pytest
 
 RENDER = Path(__file__).parents[2] / "docs/examples/render.py"
-# The account cannot give a file to another owner or group, like root in a container without capabilities.
-WITHOUT_CHOWN = """
-import os, runpy, sys
-def chown(path, *ids):
-    if ids != (-1, -1):
+ROOT, SELF, OTHER = 0, 1000, 1001
+# Runs it as the user SELF, who is not in the file's group. The first argument is the file's owner.
+AS_PLAIN_USER = f"""
+import os, pathlib, runpy, sys, types
+def chown(path, owner, group):
+    if owner not in (-1, {SELF}) or group != -1:
         raise PermissionError
-user = int(sys.argv.pop(1))
-os.geteuid, os.chown = lambda: user, chown
+owner, os.chown = int(sys.argv.pop(1)), chown
+def status(path, **_):
+    return types.SimpleNamespace(st_mode=os.stat(path).st_mode, st_uid=owner, st_gid=7)
+pathlib.Path.stat = status
 runpy.run_path(sys.argv.pop(1))
 """
 
 
 @pytest.mark.parametrize(
-    ("user", "before", "after", "is_written"),
+    ("owner", "mode", "is_written"),
     [
-        (1000, None, 0o600, True),
-        (1000, 0o600, 0o600, True),
-        (1000, 0o644, 0o644, True),
-        (1000, 0o640, 0o640, False),
-        (0, 0o644, 0o644, True),
-        (0, 0o600, 0o600, False),
+        (SELF, None, True),
+        (SELF, 0o600, True),
+        (ROOT, 0o600, True),
+        (OTHER, 0o644, True),
+        (OTHER, 0o600, False),
+        (SELF, 0o640, False),
     ],
 )
-def test_the_file_keeps_its_readers(raftkv_node, tmp_path, user, before, after, is_written) -> None:
+def test_the_file_keeps_its_readers(raftkv_node, tmp_path, owner, mode, is_written) -> None:
     raftkv_node.client.put("shop/config/password", "secret")
     target = tmp_path / "config.json"
-    if before is not None:
+    if mode is not None:
         target.write_text("{}")
-        target.chmod(before)
+        target.chmod(mode)
     environment = os.environ | {"RAFTKV_ENDPOINTS": ",".join(raftkv_node.client.endpoints)}
-    command = [sys.executable, "-c", WITHOUT_CHOWN, str(user), RENDER, "sh", "-c", "kill $PPID"]
+    command = [sys.executable, "-c", AS_PLAIN_USER, str(owner), RENDER, "sh", "-c", "kill $PPID"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, check=False)
-    assert stat.S_IMODE(target.stat().st_mode) == after
-    assert (bool(json.loads(target.read_text())), b"PermissionError" in done.stderr) == (
-        is_written,
-        not is_written,
-    )
+    assert stat.S_IMODE(target.stat().st_mode) == (mode or 0o600)
+    assert bool(json.loads(target.read_text())) == is_written
+    assert (b"PermissionError" in done.stderr) != is_written
