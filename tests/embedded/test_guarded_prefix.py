@@ -82,6 +82,12 @@ def test_a_released_lock_stops_only_a_deletion_that_names_it(blocking, monkeypat
     assert blocking.delete_prefix("shop/cart/").deleted == 2
 
 
+def test_an_empty_variable_names_no_lock(blocking, monkeypatch) -> None:
+    monkeypatch.setenv("RAFTKV_LOCK", "")
+    monkeypatch.setenv("RAFTKV_LOCK_TOKEN", "7")
+    assert blocking.delete_prefix("", all=True).deleted == 3
+
+
 def test_threads_that_clear_and_refill_the_prefix_take_turns(blocking) -> None:
     inside = threading.Lock()
 
