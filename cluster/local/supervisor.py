@@ -152,7 +152,7 @@ class NodeSupervisor:
         return (
             "It rejects the administrator token, because it has other tokens already, as after a restore. "
             f"{_auth_choices(self._cluster)} If you have no token, start it with `--auth -- --auth off`, run "
-            "`raftkv token create NAME --admin '' --out FILE`, stop it, and use FILE."
+            "`raftkv token create NAME --admin '' --yes --out FILE`, stop it, and use FILE."
         )
 
     def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:
