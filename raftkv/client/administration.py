@@ -23,9 +23,8 @@ from raftkv.client.responses import NotFound, Response, Unavailable, integer_of,
 from raftkv.client.transport.requests import Mixin, Request, json_request
 
 OPERATION_POLL_SECONDS: Final = 0.1
-BALANCED_ATTEMPTS_MAX: Final = (
-    100  # Random choices miss one of five nodes this often once in 5 billion times.
-)
+# Random choices miss one of five nodes this often once in 5 billion times.
+BALANCED_ATTEMPTS_MAX: Final = 100
 OPERATION_ATTEMPTS_MAX: Final = 4  # A rolling restart can move the leadership several times.
 _LEADERSHIP_LOST: Final = ("store_fenced", "not_ready", "draining")  # Codes of a failed operation.
 # Nodes of 0.11.0 need this header. Without it, they convert a download to a format that has no quotas.

@@ -60,9 +60,8 @@ PAUSE_S: Final = 0.1  # The initial backoff, which doubles with each attempt.
 # A server that restarts refuses connections for a moment. Reads wait only this long for it, counted from its
 # first refusal, because they may fall back to the mirror.
 RESTART_S: Final = 3.0
-EXPLANATION_LENGTH_MAX: Final = (
-    600  # A denial by AWS names the role, the action, the resource and the policy.
-)
+# A denial by AWS names the role, the action, the resource and the policy.
+EXPLANATION_LENGTH_MAX: Final = 600
 
 
 # NoSuchKey is the response to If-Match on a missing object.
