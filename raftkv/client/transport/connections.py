@@ -183,6 +183,8 @@ class Connections:
         Raises NoResponse if the connection fails or the response does not begin within `timeout_s`, which is
         capped at STREAM_OPEN_SECONDS."""
         link = link or Link()
+        if url.scheme == "https":  # The client closes it. If the server does, aiohttp can drop the last data.
+            headers = {"Connection": "keep-alive", **headers}
         try:
             async with asyncio.timeout(min(timeout_s, STREAM_OPEN_SECONDS)):
                 response = await self._start(method, url, body, headers, link, Pool(True, purpose))

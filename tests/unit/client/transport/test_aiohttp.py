@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import wraps
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import pytest
@@ -63,13 +63,11 @@ async def test_a_connection_that_is_left_to_the_parent_is_not_closed(get: Get, i
     transport.close()
 
 
-async def test_the_client_closes_a_stream_and_does_not_ask_the_server_to() -> None:
-    """aiohttp drops what its paused parser holds if the end of a TLS connection arrives with it."""
-    connections, links = Connections({}, None), (Link(), Link())
-    async with FakeNode(Reply(200, b"{}")) as node:
-        for link in links:
-            async with (await connections.open("GET", URL(node.url), None, {}, link=link)).stream as stream:
-                await stream.read()
-                assert stream.request_info.headers["Connection"] == "keep-alive"
-        await connections.close()
-    assert [link.is_reused for link in links] == [False, False]
+@pytest.mark.parametrize(("scheme", "expected"), [("https", "keep-alive"), ("http", None)])
+async def test_only_a_tls_stream_asks_the_server_to_stay_connected(monkeypatch, scheme, expected) -> None:
+    """aiohttp drops what its paused parser holds if the end of a TLS connection arrives with it. Elsewhere
+    the server should close first, because the client's port would stay in TIME_WAIT."""
+    monkeypatch.setattr(Connections, "_start", start := AsyncMock(return_value=Mock(status=200)))
+    await Connections({}, None).open("GET", URL(f"{scheme}://127.0.0.1:1"), None, {})
+    _, _, _, headers, _, pool = start.call_args.args
+    assert (headers.get("Connection"), pool.fresh) == (expected, True)
