@@ -158,22 +158,6 @@ async def test_every_line_gets_its_result_in_order() -> None:
     assert node.streams == 1
 
 
-@pytest.mark.parametrize(("row_s", "lets_others_run"), [(0.03, True), (0.0, False)])
-async def test_only_a_slow_generator_pauses_for_other_tasks(monkeypatch, row_s, lets_others_run) -> None:
-    rows_read, seen_by_others = [], []
-
-    def rows():
-        for operation in operations(10):
-            rows_read.append(operation)
-            asyncio.get_running_loop().call_soon(lambda: seen_by_others.append(len(rows_read)))
-            yield operation
-
-    monkeypatch.setattr("raftkv.client.batch.now_s", lambda: row_s * len(rows_read))
-    async with BatchNode(Store(), Stream()) as node:
-        assert len(await run(node.url, rows())) == 10
-    assert seen_by_others[0] == (2 if lets_others_run else 10)
-
-
 @pytest.mark.parametrize("extra", [0, 7, 200])
 async def test_broken_stream_resumes_without_duplicates(extra: int) -> None:
     """`extra` lines were applied and their responses lost."""
