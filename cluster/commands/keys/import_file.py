@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -45,7 +45,6 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
-from raftkv.client.batch import iterate
 from raftkv.client.claims import is_job_key, job_key, segment_key
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.client.reads import item_or_none
@@ -241,7 +240,7 @@ class FileImport:
             rejected = await self._reject_jobs(client, jobs)
             jobs = [each for each in jobs if _main_key(each.key) not in rejected]
             for is_job in (False, True) if jobs else ():
-                await write(iterate([each for each in jobs if is_job_key(each.key) == is_job]))
+                await write(_iterate([each for each in jobs if is_job_key(each.key) == is_job]))
 
     async def _reject_jobs(self, client: Client, records: list[Record]) -> set[str | None]:
         """Rejects the jobs and dead letters whose IDs others have, and the replicated objects whose logs
@@ -254,7 +253,7 @@ class FileImport:
                 probes |= {each: jobs.get(each, record).with_key(each) for each in filter(None, keys)}
             elif (segment := segment_key(key)) and segment != key and segment in jobs:
                 probes[segment] = jobs[segment]
-        for _, key, old, new in await self._changes(client, iterate(probes.values())) if probes else ():
+        for _, key, old, new in await self._changes(client, _iterate(probes.values())) if probes else ():
             if old and new and old.digest != new.digest and key == segment_key(key):
                 rejected.add(key)
                 parts = f"{(top := key.removesuffix('segment'))}log/, {top}checkpoints/ and then this key"
@@ -465,6 +464,11 @@ class FileImport:
             async with self._connect() as client:
                 self._content_type_bytes_max = (await read_limits(client))["content_type_bytes_max"]
         return record.with_type_that_fits(self._content_type_bytes_max)
+
+
+async def _iterate(records: Iterable[Record]) -> AsyncIterator[Record]:
+    for record in records:
+        yield record
 
 
 async def _except_jobs(

@@ -8,6 +8,7 @@ import json
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from types import TracebackType
 from typing import Self
 
@@ -286,6 +287,30 @@ async def test_a_batch_gets_past_a_paused_node(monkeypatch: pytest.MonkeyPatch) 
         async with BatchNode(Store(), Stream()) as node, Client([url, node.url]) as client:
             await client.batch(operations(3), results.append)
     assert [result.error for result in results] == [None] * 3
+
+
+@pytest.mark.parametrize("slow", ["source", "on_result"])
+async def test_slow_code_of_the_caller_leaves_the_loop_time_for_renewals(monkeypatch, slow: str) -> None:
+    blocked_s, turns_at = 0.0, []
+
+    def block(where: str, item=None):
+        nonlocal blocked_s
+        blocked_s += 0.1 * (where == slow)
+        return item
+
+    async def renew() -> None:
+        while True:
+            turns_at.append(blocked_s)
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr("raftkv.client.batch.monotonic", lambda: blocked_s)
+    store = Store()
+    async with BatchNode(store, Stream()) as node, Client(node.url) as client:
+        renewing = asyncio.create_task(renew())
+        await client.batch((block("source", row) for row in operations(100)), lambda _: block("on_result"))
+        renewing.cancel()
+    assert max(after - before for before, after in pairwise([0, *turns_at, blocked_s])) < 0.5
+    assert (store.applied, node.streams) == ([str(n) for n in range(100)], 1)
 
 
 async def test_exception_in_on_result_aborts_the_batch() -> None:
