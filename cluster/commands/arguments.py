@@ -120,10 +120,16 @@ def file_of(
     forgotten VALUE."""
     if text is not None and isinstance(parameter, click.Argument) and is_value_literal(ctx):
         return io.BytesIO(text.encode(errors="surrogateescape"))
-    if text is None and (sys.stdin.isatty() or _is_at_end(sys.stdin.buffer)):
-        raise click.UsageError("missing VALUE: specify a string, @FILE, or < FILE. Use '' for an empty value")
     if text is None or text == "-":
-        file = io.BytesIO(sys.stdin.buffer.read()) if sys.stdin.isatty() else sys.stdin.buffer
+        file = sys.stdin.buffer
+        # At exit, Python aborts if an upload's thread is still reading from `sys.stdin` itself.
+        with suppress(io.UnsupportedOperation):
+            file = open(file.fileno(), "rb", closefd=False)  # noqa: SIM115 (it owns no descriptor)
+        if text is None and (file.isatty() or _is_at_end(file)):
+            raise click.UsageError(
+                "missing VALUE: specify a string, @FILE, or < FILE. Use '' for an empty value"
+            )
+        file = io.BytesIO(file.read()) if file.isatty() else file
         return unless_empty(file) if replaces_value else file
     if text.startswith("@") and not text.startswith("@@"):
         try:

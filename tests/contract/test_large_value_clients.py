@@ -3,18 +3,22 @@
 import hashlib
 import io
 import json
+import subprocess
 import sys
 import zipfile
 
 import pytest
 
+from cluster.commands.exit_codes import EXIT_PRECONDITION
 from cluster.commands.progress import upload_progress
 from raftkv.backup.tiered.objects import Objects
 from raftkv.client import BadRequest, Client, PreconditionFailed, StreamCut, SyncClient, Unavailable
+from raftkv.client.transport.uploads import STREAMED_BYTES_MIN
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, Limits
 from raftkv.errors import CommitTimeout
 from tests.contract.conftest import client_of_new_node
 from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, FaultyBucket, start_large_node
+from tests.support.waiting import HANG_S
 from tests.unit.cluster.commands.running import run
 
 SHA256 = hashlib.sha256(LARGE).hexdigest()
@@ -132,6 +136,15 @@ def test_a_file_is_sent_again_after_a_failure_but_a_pipe_is_not(client, bucket):
     with pytest.raises(Unavailable, match="store_unavailable"):
         client.put("b", Pipe(THREE_PARTS))
     assert client.get("b", None) is None
+
+
+def test_the_command_exits_cleanly_if_a_pipe_is_rejected_while_it_is_read(client):
+    client.put("a", "first")
+    command = [sys.executable, "-m", "raftkv", "put", "a", "--if-absent", "--endpoints", client.endpoints[0]]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as put:
+        put.stdin.write(b"x" * STREAMED_BYTES_MIN)
+        put.stdin.flush()  # The pipe stays open, so the upload's thread blocks in its next read.
+        assert put.wait(HANG_S) == EXIT_PRECONDITION, put.stderr.read()
 
 
 def test_an_upload_is_retried_after_an_unknown_outcome(client, node):
