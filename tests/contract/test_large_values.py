@@ -21,7 +21,7 @@ from tests.contract import tokens
 from tests.contract.http2 import Http2
 from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, large_node
 from tests.contract.plain import request
-from tests.contract.uploads import bucket, put_headers
+from tests.contract.uploads import EXPECT, bucket, put_headers
 from tests.support.certificates import Certificates
 from tests.support.waiting import until
 
@@ -166,6 +166,19 @@ async def test_an_upload_of_unknown_length_is_rejected_before_its_end(node):
     await node.service.write(SetPrefixQuota(b"a", PrefixQuota(len(LARGE))), deadline=deadline_in(60))
     unfinished = chunked_put("/v1/kv/a", LARGE * 2)[: -len(b"0\r\n\r\n")]
     assert (await node.http.raw(unfinished)).json["code"] == "over_quota"
+
+
+async def test_a_node_without_a_quorum_does_not_ask_for_a_pipe(node, monkeypatch):
+    async def no_quorum(*arguments, **options):
+        raise NoLeader("this node is partitioned")
+
+    head = request("PUT", "/v1/kv/a", [EXPECT, CHUNKED])
+    with monkeypatch.context() as patch:
+        patch.setattr(node.service, "read_barrier", no_quorum)
+        reply = await node.http.raw(head)
+    assert (reply.json["code"], reply.json["outcome"], reply.continued) == ("no_leader", "not_applied", False)
+    reply = await node.http.raw(head + b"1\r\nv\r\n0\r\n\r\n")
+    assert reply.status == 201
 
 
 async def test_an_upload_is_authorized_before_its_body(bucket):

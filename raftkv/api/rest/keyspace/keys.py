@@ -68,6 +68,7 @@ from raftkv.kv.operations.parameter import VALUE
 from raftkv.kv.operations.put import Written
 from raftkv.model import Item, Result
 from raftkv.service.kv_service import LONG_BYTES
+from raftkv.service.reads.barrier import LINEARIZABLE
 
 
 async def _receive_read(request: Request) -> bytes:
@@ -321,6 +322,8 @@ class _PutOfAnySize(Planned):
             # leader, but a large value must be uploaded by the node that receives it.
             if request.routing != "forward":
                 request.check_writable(keyed="Idempotency-Key" in request.headers)
+            if request.body.length is None and request.head.expects_continue:
+                await request.read_barrier(LINEARIZABLE)  # A pipe can't be sent again, to another node.
             is_large = await request.body.read_if_within(request.limits.value_bytes_max) is None
             if is_large:  # Either way, `request.body` keeps what it has read for its next reader.
                 return _encode_upload(request, await large_values.upload(request, put, conditions))
