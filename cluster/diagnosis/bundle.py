@@ -26,7 +26,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
+from cluster.diagnosis.survey import NODE_SECONDS, Node, read_from, survey
 from raftkv.client import Client, ClientError
 from raftkv.config import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SETTING_BY_NAME
@@ -109,13 +109,13 @@ async def _node_files(client: Client, node: Node) -> dict[str, bytes]:
         return node_files
     node_files["status.json"] = _json(node.status)
     node_files["clock.json"] = _json({"offset_s": node.offset_s, "answered_s": node.latency_s})
-    for file, call in (("cluster.json", client.cluster), ("limits.json", client.limits)):
+    for file, path in (("cluster.json", "/v1/cluster"), ("limits.json", "/v1/limits")):
         try:
-            node_files[file] = _json(await call(node.endpoint, timeout_s=NODE_SECONDS))
+            node_files[file] = _json((await read_from(client, node, path, NODE_SECONDS)).json())
         except ClientError as error:
             node_files[file] = _json({"error": str(error)})
     try:
-        metrics = await client.metrics(node.endpoint, timeout_s=NODE_SECONDS)
+        metrics = (await read_from(client, node, "/metrics", NODE_SECONDS)).body.decode()
         node_files["metrics.txt"] = redact(metrics).encode()
     except ClientError as error:
         node_files["metrics.txt"] = f"# {error}\n".encode()

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from cluster.diagnosis.survey import Node
+from cluster.diagnosis.survey import Node, read_from
 from raftkv.client import Client, ClientError
 
 _HELD: Final = ("connections", "streams", "watches", "waiters", "buffer_bytes")
@@ -47,10 +47,10 @@ class NodeReadings(NamedTuple):
 async def read_twice(client: Client, node: Node, interval_s: float) -> NodeReadings | ClientError:
     """A node's failure is returned, because the other nodes may be enough to find a culprit."""
     try:
-        before = await client.client_usage(node.endpoint)
+        before = (await read_from(client, node, "/v1/usage/clients")).json()
         began = time.monotonic()
         await asyncio.sleep(interval_s)
-        after = await client.client_usage(node.endpoint)
+        after = (await read_from(client, node, "/v1/usage/clients")).json()
     except ClientError as error:
         return error
     return NodeReadings(before["clients"], after["clients"], time.monotonic() - began)

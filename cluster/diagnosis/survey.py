@@ -15,15 +15,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from cluster.diagnosis.readings import Readings
-from raftkv.client import Client, ClientError
+from raftkv.client import Client, ClientError, Unavailable
 from raftkv.client.environment import DEFAULT_HOSTS
-from raftkv.client.responses import causes_of
+from raftkv.client.responses import Response, causes_of, transient
 from raftkv.client.transport.requests import requests_of
 from raftkv.errors import without_credentials
 from raftkv.raft.protocol import PREVIOUS_RELEASE, WAYS_TO_UPGRADE
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.
+READS_MAX = 50  # enough to meet one of nine nodes, if a load balancer picks them at random
 
 
 @dataclass(slots=True)
@@ -53,6 +54,11 @@ class Node:
     def cluster(self) -> str:
         """Its cluster's id, or "" if it has none yet or did not respond."""
         return str(self.status.get("cluster_id", ""))
+
+    @property
+    def identity(self) -> tuple[str, str]:
+        """Identifies it across surveys. The URL does not, because it may be a load balancer's."""
+        return self.cluster, self.name
 
     @property
     def responded(self) -> bool:
@@ -178,7 +184,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
         node.latency_s = time.monotonic() - started_at
         node.offset_s = node.status["time"] - (started_wall + node.latency_s / 2)
         if metrics:
-            text = await client.metrics(node.endpoint, timeout_s=timeout_s)
+            text = (await read_from(client, node, "/metrics", timeout_s)).body.decode()
             node.readings = Readings(text, time.monotonic())
     except ClientError as error:
         node.error, node.error_causes = str(error), causes_of(error.problem)
@@ -190,6 +196,15 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
         except ClientError as error:
             node.ready_error = str(error)
     return node
+
+
+async def read_from(client: Client, node: Node, path: str, timeout_s: float | None = None) -> Response:
+    """Returns the response of this very node, although a load balancer may pass a request to any."""
+    for _ in range(READS_MAX):
+        response = await requests_of(client).read(path, only=node.endpoint, timeout_s=timeout_s)
+        if response.headers["raftkv-served-by"] == node.name:
+            return response
+    raise Unavailable(transient("unreachable", f"only other nodes than {node.name} respond at {node.url}"))
 
 
 def _numbers_of(version: str) -> list[int]:

@@ -160,8 +160,8 @@ async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str,
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         await asyncio.sleep(SAMPLE_SECONDS)
         nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
-        readings = {node.url: node.readings for node in earlier}
-        nodes = [replace(node, earlier=readings.get(node.url)) for node in nodes]
+        readings = {node.identity: node.readings for node in earlier}
+        nodes = [replace(node, earlier=readings.get(node.identity)) for node in nodes]
         reachable_url = next((node.endpoint for node in nodes if node.responded), None)
         limits: Mapping[str, Any] = {}
         if reachable_url is not None:

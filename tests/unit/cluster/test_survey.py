@@ -1,12 +1,17 @@
 """Which nodes a survey reports."""
 
+import json
 from dataclasses import replace
+from itertools import cycle
 from unittest.mock import Mock
 
 import pytest
 
+from cluster.diagnosis.activity import Sampler
 from cluster.diagnosis.survey import Node, survey
-from raftkv.client import DEFAULT_ENDPOINTS
+from raftkv.client import DEFAULT_ENDPOINTS, Client
+from tests.unit.cluster.statuses import node
+from tests.unit.fake_node import FakeNode, Reply, Request
 
 
 @pytest.mark.parametrize(
@@ -30,3 +35,21 @@ async def test_only_default_endpoints_of_no_member_are_left_out(
 
     monkeypatch.setattr("cluster.diagnosis.survey.query_node", query)
     assert [node.name for node in await survey(Mock(endpoints=endpoints))] == names
+
+
+@pytest.mark.parametrize("members", [1, 2, 3])
+async def test_rates_behind_a_load_balancer_come_from_one_node(members: int) -> None:
+    turns = cycle(range(1, members + 1))
+
+    def respond(request: Request) -> Reply:
+        number = next(turns)
+        status = {**node(number).status, "peers": [], "time": 0, "version": "0.0.0"}
+        metrics = f"raftkv_process_cpu_seconds_total {number}\nraftkv_http_connections {number}\n"
+        body = metrics if request.target == "/metrics" else json.dumps(status)
+        return Reply(body=body.encode(), headers={"Raftkv-Served-By": f"n{number}"}, is_from_node=False)
+
+    async with FakeNode(respond) as balancer, Client(balancer.url) as client:
+        sampler = Sampler(client, 100)
+        for _ in range(4):
+            (row,) = (await sampler.sample()).nodes
+            assert (row.name, row.cpu_cores) == (f"n{row.connections:.0f}", 0)
