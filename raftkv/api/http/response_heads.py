@@ -51,7 +51,7 @@ class ResponseHeads:
         """Returns the per-request lines. If the response already has a revision header, this node's revision
         is left out: the response's comes from a list, or from a leader that is ahead of this node."""
         policy = RESOURCE_POLICY if request.head.from_browser else ""
-        if response.headers and any(name == REVISION for name, _ in response.headers):
+        if response.headers and REVISION in dict(response.headers):
             return f"Request-Id: {request.request_id}\r\n{policy}"
         revision = self._consensus.machine.revision if request.revision is None else request.revision
         return f"Raftkv-Revision: {revision}\r\nRequest-Id: {request.request_id}\r\n{policy}"
