@@ -10,12 +10,11 @@ from pathlib import Path
 
 import click
 
-from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.connection import client_without_retries, connection_options
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE, exit_with
 from cluster.commands.group import Group
 from cluster.diagnosis import bundle as contents
 from cluster.private_files import write_private
-from raftkv.client import Client
 from raftkv.system.phrases import counted
 from raftkv.system.text_files import NotText
 from raftkv.system.units import readable_size
@@ -96,6 +95,5 @@ def bundle(
 async def _gather(
     endpoints: tuple[str, ...], timeout_s: float, logs: tuple[Path, ...], configs: tuple[Path, ...]
 ) -> dict[str, bytes]:
-    # `patient=False` disables retries, so that a node that is down is recorded without delay.
-    async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
+    async with client_without_retries(endpoints, timeout_s) as client:
         return await contents.gather(client, logs, configs)

@@ -18,7 +18,11 @@ import click
 
 from cluster.commands.access.quota import limits_in
 from cluster.commands.backups.store_options import backup_key_option, backup_keys
-from cluster.commands.connection import client_settings, endpoints_option, security_options
+from cluster.commands.connection import (
+    client_without_retries,
+    endpoints_option,
+    security_options,
+)
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json
 from cluster.commands.wording import quota_amount
@@ -28,7 +32,7 @@ from cluster.diagnosis.machine_checks import machine_checks
 from cluster.diagnosis.store_checks import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.buckets.urls import open_bucket
-from raftkv.client import Client, ClientError
+from raftkv.client import ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.config import unless_none
 from raftkv.restore.locations import store_url
@@ -88,8 +92,7 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
         endpoints = tuple(DEFAULT_HOSTS.split(","))  # Without a scheme, they use https if TLS is configured.
     failed = False
     for check in _checks(store, data_dir, endpoints):
-        if check.state == "fail":
-            failed = True
+        failed |= check.state == "fail"
         if output == "json":
             print_json(check._asdict())
         else:
@@ -112,8 +115,7 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
     if store is not None:
         works = True
         for check in check_store(lambda: open_bucket(store_url(store), os.environ, backup_keys())):
-            if check.state == "fail":
-                works = False
+            works &= check.state != "fail"
             yield check
         if works and store.startswith("s3://"):
             yield from check_bucket_settings(store)
@@ -134,8 +136,7 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
 async def _check_quotas(urls: list[str]) -> list[Check]:
     """A full quota is only a warning, since the cluster is healthy."""
     try:
-        # `patient=False` disables retries, so that a node that is down doesn't delay the report.
-        async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
+        async with client_without_retries(urls, NODE_SECONDS) as client:
             limits = list(limits_in(await client.quotas()))
     except ClientError:  # Another check has reported the cause.
         return []
@@ -156,7 +157,7 @@ async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str,
 
     Metrics accumulate from a node's start, so only the difference between two readings shows how it does now.
     """
-    async with Client(urls, timeout_s=LOOKUP_SECONDS, patient=False, **client_settings()) as client:
+    async with client_without_retries(urls, LOOKUP_SECONDS) as client:
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         await asyncio.sleep(SAMPLE_SECONDS)
         nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)

@@ -8,13 +8,16 @@ from collections.abc import Sequence
 
 import click
 
-from cluster.commands.connection import client_settings, connection_options, timeout_was_given
+from cluster.commands.connection import (
+    client_without_retries,
+    connection_options,
+    timeout_was_given,
+)
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE, exit_with
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json, print_table
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document, problems_of, records_of
 from cluster.diagnosis.survey import NODE_SECONDS, Node, in_same_cluster, survey
-from raftkv.client import Client
 from raftkv.raft.health.grouping import ProblemGroup, group_problems
 from raftkv.raft.health.verdict import ClusterHealth
 
@@ -37,8 +40,7 @@ def survey_cluster(endpoints: tuple[str, ...], timeout_s: float) -> list[Node]:
 async def _survey(
     endpoints: tuple[str, ...], timeout_s: float, *, node_timeout_s: float, ready: bool
 ) -> list[Node]:
-    # `patient=False` disables retries, so that a node that is down doesn't delay the report.
-    async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
+    async with client_without_retries(endpoints, timeout_s) as client:
         return await survey(client, timeout_s=node_timeout_s, ready=ready)
 
 

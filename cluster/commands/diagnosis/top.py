@@ -24,11 +24,10 @@ from rich.table import Table
 from rich.text import Text
 
 from cluster.commands.arguments import Duration
-from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.connection import client_without_retries, connection_options
 from cluster.commands.output import output_option, print_json, size
 from cluster.diagnosis.activity import ClusterSample, NodeSample, Sampler
 from cluster.diagnosis.survey import NODE_SECONDS
-from raftkv.client import Client
 
 COLUMNS_WIDE = 90  # a narrower terminal has no space for wide gaps
 _BARS = " ▁▂▃▄▅▆▇█"
@@ -76,8 +75,7 @@ def top(once: bool, interval_s: float, output: str, endpoints: tuple[str, ...], 
 async def _top(
     endpoints: tuple[str, ...], timeout_s: float, interval_s: float, *, once: bool, as_json: bool
 ) -> None:
-    # `patient=False` disables retries, so that a node that is down doesn't delay each sample.
-    async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
+    async with client_without_retries(endpoints, timeout_s) as client:
         sampler = Sampler(client, timeout_s)
         await sampler.sample()  # A rate needs an earlier scrape to compare with.
         if once or as_json:

@@ -20,7 +20,7 @@ def member_option(help: str, *, required: bool = False) -> Callable[[Any], Any]:
         "members",
         multiple=True,
         required=required,
-        callback=parse_members,
+        callback=lambda ctx, option, texts: parse_members(texts),
         metavar="NAME=RAFT,URL",
         help=help,
     )
@@ -28,14 +28,10 @@ def member_option(help: str, *, required: bool = False) -> Callable[[Any], Any]:
 
 def members_from_environment() -> tuple[Member, ...]:
     """Returns the members that `raftkv serve` would read from RAFTKV_MEMBER, as in a node's container."""
-    return _parse(tuple(os.environ.get("RAFTKV_MEMBER", "").split()))
+    return parse_members(tuple(os.environ.get("RAFTKV_MEMBER", "").split()))
 
 
-def parse_members(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[Member, ...]:
-    return _parse(texts)
-
-
-def _parse(texts: tuple[str, ...]) -> tuple[Member, ...]:
+def parse_members(texts: tuple[str, ...]) -> tuple[Member, ...]:
     try:
         members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts) if texts else ()
     except ConfigError as error:
