@@ -313,6 +313,24 @@ async def test_slow_code_of_the_caller_leaves_the_loop_time_for_renewals(monkeyp
     assert (store.applied, node.streams) == ([str(n) for n in range(100)], 1)
 
 
+async def test_a_line_does_not_time_out_while_the_source_blocks(monkeypatch) -> None:
+    loop, blocked_s = asyncio.get_running_loop(), 0.0
+    real_time = loop.time
+
+    def source():
+        nonlocal blocked_s
+        for number, row in enumerate(operations(6)):
+            blocked_s += {0: 0.4, 4: 105.0}.get(number, 0.0)
+            yield row
+
+    monkeypatch.setattr(loop, "time", lambda: real_time() + blocked_s)
+    monkeypatch.setattr("raftkv.client.batch.monotonic", lambda: blocked_s)
+    store, results = Store(), []
+    async with BatchNode(store, Stream(cut_after=1), Stream()) as node, Client(node.url) as client:
+        await client.batch(source(), results.append)
+    assert ([result.error for result in results], store.applied) == ([None] * 6, list("012345"))
+
+
 async def test_exception_in_on_result_aborts_the_batch() -> None:
     class Abort(Exception):
         pass
