@@ -56,11 +56,6 @@ class Node:
         return str(self.status.get("cluster_id", ""))
 
     @property
-    def identity(self) -> tuple[str, str]:
-        """Identifies it across surveys. The URL does not, because it may be a load balancer's."""
-        return self.cluster, self.name
-
-    @property
     def responded(self) -> bool:
         return not self.error
 
@@ -81,23 +76,32 @@ class Node:
 
 
 async def survey(
-    client: Client, *, timeout_s: float = NODE_SECONDS, ready: bool = False, metrics: bool = False
+    client: Client,
+    *,
+    timeout_s: float = NODE_SECONDS,
+    ready: bool = False,
+    metrics: bool = False,
+    earlier: Sequence[Node] = (),
 ) -> list[Node]:
     """Returns all nodes that the client's endpoints name or know of, sorted by name.
 
     With `ready`, each node is also asked for a linearizable read, and with `metrics` for its metrics.
+    Behind a load balancer, it looks for the nodes of the `earlier` survey, and adds their readings.
     """
 
     async def query(url: str, name: str = "") -> Node:
         return await query_node(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
 
-    nodes = list(await asyncio.gather(*(query(url) for url in client.endpoints)))
+    names = {node.endpoint: node.name for node in earlier}
+    nodes = list(await asyncio.gather(*(query(url, names.get(url, "")) for url in client.endpoints)))
     cluster = most_common_cluster(nodes)
     missing = unqueried(in_same_cluster(with_other_clusters_marked(nodes, cluster)))
     discovered = await asyncio.gather(*(query(url, name) for name, url in missing.items()))
     is_internal = _are_silent(discovered) and await _is_outside(client, nodes, timeout_s)
     nodes += [replace(node, is_internal=is_internal) for node in discovered]
     nodes = in_order(with_other_clusters_marked(nodes, cluster or most_common_cluster(nodes)))
+    readings = {(node.cluster, node.name): node.readings for node in earlier}
+    nodes = [replace(node, earlier=readings.get((node.cluster, node.name))) for node in nodes]
     if cluster and ",".join(url.partition("://")[2] for url in client.endpoints) == DEFAULT_HOSTS:
         # The default endpoints are a guess. One that belongs to no member is not reported as a failed node.
         return [node for node in nodes if node.name or node.access_denied]
@@ -175,7 +179,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
     await requests.connections.look_up(node.url, min(LOOKUP_SECONDS, requests.timeout_s))
     started_at, started_wall = time.monotonic(), time.time()
     try:
-        node.status = await client.status(node.endpoint, timeout_s=timeout_s)
+        node.status = (await _read_preferring(client, node, "/v1/status", timeout_s)).json()
         node.name = str(node.status["name"])
         version = node.status["version"]  # It is 0.0.0 if the package is not installed, as in a frozen app.
         if [0, 0, 0] < _numbers_of(version) < _numbers_of(PREVIOUS_RELEASE):
@@ -199,12 +203,23 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
 
 
 async def read_from(client: Client, node: Node, path: str, timeout_s: float | None = None) -> Response:
-    """Returns the response of this very node, although a load balancer may pass a request to any."""
-    for _ in range(READS_MAX):
-        response = await requests_of(client).read(path, only=node.endpoint, timeout_s=timeout_s)
-        if response.headers["raftkv-served-by"] == node.name:
-            return response
-    raise Unavailable(transient("unreachable", f"only other nodes than {node.name} respond at {node.url}"))
+    """Returns the response of this very node, or raises ClientError."""
+    response = await _read_preferring(client, node, path, timeout_s)
+    if node.name not in ("", response.headers["raftkv-served-by"]):
+        raise Unavailable(transient("unreachable", f"{node.name} no longer responds at {node.url}"))
+    return response
+
+
+async def _read_preferring(client: Client, node: Node, path: str, timeout_s: float | None) -> Response:
+    """Repeats the request while a load balancer passes it, or its connection, to another node."""
+    for attempt in range(READS_MAX):
+        headers = {"Connection": "close"} if attempt else None
+        response = await requests_of(client).read(
+            path, headers=headers, only=node.endpoint, timeout_s=timeout_s
+        )
+        if node.name in ("", response.headers["raftkv-served-by"]):
+            break
+    return response
 
 
 def _numbers_of(version: str) -> list[int]:

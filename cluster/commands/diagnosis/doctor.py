@@ -10,7 +10,6 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -160,9 +159,7 @@ async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str,
     async with client_without_retries(urls, LOOKUP_SECONDS) as client:
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         await asyncio.sleep(SAMPLE_SECONDS)
-        nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
-        readings = {node.identity: node.readings for node in earlier}
-        nodes = [replace(node, earlier=readings.get(node.identity)) for node in nodes]
+        nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True, earlier=earlier)
         reachable_url = next((node.endpoint for node in nodes if node.responded), None)
         limits: Mapping[str, Any] = {}
         if reachable_url is not None:

@@ -1,13 +1,14 @@
 """Which nodes a survey reports."""
 
 import json
+from collections import Counter
 from dataclasses import replace
-from itertools import cycle
+from itertools import count
 from unittest.mock import Mock
 
 import pytest
 
-from cluster.diagnosis.activity import Sampler
+from cluster.diagnosis.readings import Delta
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import DEFAULT_ENDPOINTS, Client
 from tests.unit.cluster.statuses import node
@@ -38,18 +39,24 @@ async def test_only_default_endpoints_of_no_member_are_left_out(
 
 
 @pytest.mark.parametrize("members", [1, 2, 3])
-async def test_rates_behind_a_load_balancer_come_from_one_node(members: int) -> None:
-    turns = cycle(range(1, members + 1))
+@pytest.mark.parametrize("balances_connections", [False, True])
+async def test_rates_behind_a_load_balancer_come_from_one_node(members, balances_connections) -> None:
+    turns, scrapes = count(), Counter()
 
     def respond(request: Request) -> Reply:
-        number = next(turns)
-        status = {**node(number).status, "peers": [], "time": 0, "version": "0.0.0"}
-        metrics = f"raftkv_process_cpu_seconds_total {number}\nraftkv_http_connections {number}\n"
-        body = metrics if request.target == "/metrics" else json.dumps(status)
-        return Reply(body=body.encode(), headers={"Raftkv-Served-By": f"n{number}"}, is_from_node=False)
+        number = 1 + (request.connection if balances_connections else next(turns)) % members
+        body = json.dumps({**node(number).status, "peers": [], "time": 0, "version": "0.0.0"})
+        headers = {"Raftkv-Served-By": f"n{number}", "Connection": request.headers.get("connection", "")}
+        if request.target == "/metrics":
+            scrapes[number] += 1
+            body = f"raftkv_process_cpu_seconds_total {1000 * number + scrapes[number]}\n"
+            headers["Connection"] = "close"  # as after an idle timeout
+        return Reply(body=body.encode(), headers=headers, is_from_node=False)
 
     async with FakeNode(respond) as balancer, Client(balancer.url) as client:
-        sampler = Sampler(client, 100)
+        (first,) = nodes = await survey(client, timeout_s=100, metrics=True)
         for _ in range(4):
-            (row,) = (await sampler.sample()).nodes
-            assert (row.name, row.cpu_cores) == (f"n{row.connections:.0f}", 0)
+            (each,) = nodes = await survey(client, timeout_s=100, metrics=True, earlier=nodes)
+            assert each.name == first.name
+            assert Delta(each.earlier, each.readings).increase("raftkv_process_cpu_seconds_total") == 1
+            assert each.readings.sum("raftkv_process_cpu_seconds_total") // 1000 == int(each.name[1:])
