@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import cycle
 
 import pytest
 import requests
@@ -93,3 +94,24 @@ def test_a_folder_is_deleted_in_batches_up_to_a_concurrent_write(url, client, op
     page.get_by_role("button", name="Delete folder…").click()
     confirm.click()
     expect(page.get_by_text("Deleted 3 keys.")).to_be_visible()
+
+
+def test_the_charts_compare_only_scrapes_of_the_same_node(url: str, open_page: OpenPage) -> None:
+    page, turns = open_page(url, ignore_https_errors=True), cycle((1, 2))
+
+    def scrape(route) -> None:
+        number = next(turns)
+        body = f'raftkv_key_requests_total{{kind="write"}} {1_000_000 * number}\n'
+        route.fulfill(body=body, headers={"Raftkv-Served-By": f"idle{number}"})
+
+    page.route("**/metrics", scrape)
+    rates = page.evaluate(
+        """async () => {
+          const script = document.querySelector('script[type=module]').src;
+          const { activity } = await import(new URL('activity.js', script));
+          activity.isWatched = true;
+          for (let n = 0; n < 5; n++) await new Promise((r) => activity.addEventListener('point', r));
+          return activity.points.slice(-2).map((point) => point.writes);
+        }"""
+    )
+    assert rates == [0, 0]

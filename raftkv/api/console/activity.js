@@ -12,6 +12,7 @@ const GAP_MS = 20_000; // A hidden tab doesn't poll, and an average over its abs
 class Activity extends EventTarget {
   points = []; // {at, ...the result of `between`}, oldest first. A point with only `at` is a gap.
   events = []; // {at, text, kind}, oldest first. An election also has its `leader`.
+  scraped = new Map(); // the last scrape of each node, because a load balancer may switch between them
   isWatched = false;
 
   observe() {
@@ -39,8 +40,10 @@ class Activity extends EventTarget {
   async measure() {
     if (this.measuring || (!this.isWatched && Date.now() - this.points.at(-1)?.at < UNWATCHED_MS)) return;
     this.measuring = true;
-    const before = this.scraped;
-    const now = (this.scraped = pulse.responding ? await scrape().catch(() => null) : null);
+    const now = pulse.responding ? await scrape().catch(() => null) : null;
+    const before = this.scraped.get(now?.node);
+    if (now) this.scraped.set(now.node, now);
+    else this.scraped.clear();
     const at = Date.now();
     this.points = this.points.filter((point) => at - point.at < KEPT_MS);
     this.points.push({ at, ...(before && now && now.at - before.at < GAP_MS && between(before, now)) });

@@ -132,10 +132,9 @@ export async function readKeys(query, signal = null) {
   return { ...page, keys: page.items.map((item) => item.key) };
 }
 
-export async function readText(path, signal = null) {
-  const response = await send('GET', path, {}, { signal: withTimeout(READ_MS, signal) });
-  return response.text();
-}
+export const readResponse = (path, signal = null) => send('GET', path, {}, { signal: withTimeout(READ_MS, signal) });
+
+export const readText = async (path, signal = null) => (await readResponse(path, signal)).text();
 
 /** Writes, and retries while the cluster has no leader. The idempotency key makes the retries safe.
  *

@@ -1,6 +1,6 @@
 // Request rates and latencies of this node, from two scrapes of /metrics.
 
-import { readText } from './api.js';
+import { readResponse } from './api.js';
 
 const WANTED = /^raftkv_(key_requests_total|key_(request|failure)_seconds_bucket|journal_sync_seconds_bucket)/;
 const LINE = /^(\w+)(?:\{(.*)\})? (\S+)$/;
@@ -8,13 +8,14 @@ const LABEL = /(\w+)="((?:[^"\\]|\\.)*)"/g;
 
 export async function scrape() {
   const samples = [];
-  for (const line of (await readText('/metrics')).split('\n')) {
+  const response = await readResponse('/metrics');
+  for (const line of (await response.text()).split('\n')) {
     const match = WANTED.test(line) && LINE.exec(line);
     if (!match) continue;
     const labels = Object.fromEntries([...(match[2] ?? '').matchAll(LABEL)].map(([, name, value]) => [name, value]));
     samples.push({ name: match[1], labels, value: Number(match[3]) });
   }
-  return { at: performance.now(), samples };
+  return { node: response.headers.get('Raftkv-Served-By'), at: performance.now(), samples };
 }
 
 /** Returns the requests per second and the latencies in seconds between two scrapes. A request that failed counts only
