@@ -26,6 +26,7 @@ from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry, epoch_of
 from raftkv.kv.machine import Machine
 from raftkv.model import BOOTSTRAP_INDEX
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.loader import load_machine
 from raftkv.system.phrases import counted
@@ -189,7 +190,7 @@ class Replayer:
         except SnapshotDamaged as error:
             if not replay.has_other_history:
                 timeline.unreadable.add(replay.machine.applied_index + 1)
-            return None if replay.is_done() else str(error)
+            return str(error)
         return "the log ends there" if chain.is_growing else "later entries never reached the backup store"
 
     def _snapshot_after(self, goal: Goal) -> list[RestorePoint]:
@@ -306,10 +307,10 @@ def apply_entry(
 ) -> bool:
     """Applies one command at a time until `should_stop()` is true. Returns False if some commands were left
     out. Raises ValueError for an entry of unknown form, or one that meets an unreadable row of the state."""
+    log_time_ms, commands = decode_entry(payload[1:]) if payload[:1] == ranges.COMMANDS else (0, ())
+    if commands and machine.level > PROTOCOL:  # Known commands may have another effect there.
+        raise ValueError(f"it has protocol level {machine.level}: use the release that wrote it")
     machine.advance(index, epoch_of(payload))
-    if payload[:1] != ranges.COMMANDS:
-        return True
-    log_time_ms, commands = decode_entry(payload[1:])
     for command in commands:
         if should_stop():
             return False

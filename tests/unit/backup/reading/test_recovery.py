@@ -25,11 +25,12 @@ from raftkv.backup.reading.recovery import BackupHistory, Target, recover
 from raftkv.backup.reading.replay import apply_entry
 from raftkv.backup.shipping.log_additions import UNKNOWN_MS
 from raftkv.errors import BadRequest, SnapshotMissing
-from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.command import decode_entry, encode, encode_entry, log_time_of
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken, Delete, DeleteRole, RevokeToken, SetRole, users
 from raftkv.kv.operations.history import BeginTerm
 from raftkv.kv.tokens import Grant, Role, User
+from raftkv.raft.protocol import PROTOCOL
 from tests.contract.tokens import make_token
 from tests.support.seeds import sample
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
@@ -655,6 +656,29 @@ def test_a_range_from_a_different_history_is_rejected(source: Source, tmp_path: 
 
 
 def test_replay_reports_an_unreadable_row_as_a_value_error() -> None:
-    machine = Mock(apply=Mock(side_effect=msgspec.DecodeError("truncated")))
+    machine = Mock(level=PROTOCOL, apply=Mock(side_effect=msgspec.DecodeError("truncated")))
     with pytest.raises(ValueError, match="a row of the state can't be read: truncated"):
         apply_entry(machine, 2, encode_entry(0, [encode(Delete(b"a"))], COMMANDS))
+
+
+@pytest.mark.parametrize("unreadable", [24, 25])
+def test_an_unreadable_entry_is_not_skipped_even_if_it_is_the_last(source, monkeypatch, unreadable) -> None:
+    def decode(payload: bytes):
+        is_unreadable = log_time_of(payload) == log_time_ms(unreadable)
+        return decode_entry(b"\xff" + payload[1:] if is_unreadable else payload)
+
+    source.archive(11, 25)
+    monkeypatch.setattr("raftkv.backup.reading.replay.decode_entry", decode)
+    refusal = expect_not_restorable(source)
+    assert f"entry {unreadable} can't be read" in str(refusal)
+    assert [point.index for point in refusal.nearest] == [unreadable - 1]
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+def test_the_log_of_a_later_level_is_not_replayed_under_the_rules_of_this_one(is_later: bool) -> None:
+    machine = Machine()
+    begin = BeginTerm(10, 1000, 1000, 0, cluster_level=PROTOCOL + is_later)
+    apply_entry(machine, 2, encode_entry(0, [encode(begin)], COMMANDS))
+    with pytest.raises(ValueError, match="release that wrote it") if is_later else contextlib.nullcontext():
+        apply_entry(machine, 3, encode_entry(0, [encode(Delete(b"a"))], COMMANDS))
+    assert machine.applied_index == (2 if is_later else 3)
