@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import io
 from collections.abc import Callable
+from itertools import count
 from typing import NamedTuple
 
 import pytest
@@ -204,6 +205,17 @@ def test_what_is_left_of_a_pipe_is_not_stored_as_the_value(content: bytes) -> No
     assert content.startswith(uploads.Source(pipe).head)
     with pytest.raises(ValueError, match="Open it again"):
         uploads.Source(pipe)
+
+
+@pytest.mark.parametrize(("read_s", "block_bytes"), [(0.0, 1 << 20), (2.0, uploads.PIPE_READ_BYTES)])
+async def test_a_slow_pipe_is_sent_before_it_fills_a_block(
+    monkeypatch, read_s: float, block_bytes: int
+) -> None:
+    monkeypatch.setattr(uploads, "READ_BYTES", 1 << 20)
+    monkeypatch.setattr(uploads, "monotonic", count(0.0, read_s).__next__)
+    content = bytes(uploads.STREAMED_BYTES_MIN + (2 << 20))
+    blocks = [block async for block in uploads.Source(Pipe(content)).blocks(hashlib.sha256())]
+    assert (b"".join(blocks), set(map(len, blocks[1:]))) == (content, {block_bytes})
 
 
 def test_a_response_body_that_was_read_is_not_stored_as_an_empty_value() -> None:
