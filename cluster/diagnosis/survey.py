@@ -24,7 +24,6 @@ from raftkv.raft.protocol import PREVIOUS_RELEASE, WAYS_TO_UPGRADE
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.
-READS_MAX = 50  # enough to meet one of nine nodes, if a load balancer picks them at random
 
 
 @dataclass(slots=True)
@@ -34,13 +33,14 @@ class Node:
     url: str  # where it was queried, without credentials, for reports
     name: str = ""  # empty if it did not respond, and no member knows its URL
     status: Mapping[str, Any] = field(default_factory=dict)  # its `/v1/status`
-    error: str = ""  # why a request for its status or metrics failed; empty if none did
+    error: str = ""  # why it gave no status, or rejected the request for its metrics
     latency_s: float = 0.0  # How long the request for its status took.
     offset_s: float = 0.0  # how far its clock is ahead of ours, give or take half of `latency_s`
     ready_error: str | None = None  # why a linearizable read failed; None if it succeeded or was not tried
     access_denied: bool = False  # `error` is a rejection of our token, so the node is in fact up
     is_too_old: bool = False  # `error` says that its release is unsupported, so the node is in fact up
     readings: Readings | None = None  # its metrics, if they were requested
+    metrics_error: str = ""  # why they are unavailable, although it has responded
     earlier: Readings | None = None  # its metrics from a survey a few seconds before, if there was one
     is_in_other_cluster: bool = False  # It belongs to another cluster than the one that the survey is about.
     is_internal: bool = False  # Its `error` only shows that this machine is outside of the cluster's network.
@@ -86,14 +86,13 @@ async def survey(
     """Returns all nodes that the client's endpoints name or know of, sorted by name.
 
     With `ready`, each node is also asked for a linearizable read, and with `metrics` for its metrics.
-    Behind a load balancer, it looks for the nodes of the `earlier` survey, and adds their readings.
+    It also gets its readings from the `earlier` survey, by name, because a URL may be a load balancer's.
     """
 
     async def query(url: str, name: str = "") -> Node:
         return await query_node(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
 
-    names = {node.endpoint: node.name for node in earlier}
-    nodes = list(await asyncio.gather(*(query(url, names.get(url, "")) for url in client.endpoints)))
+    nodes = list(await asyncio.gather(*(query(url) for url in client.endpoints)))
     cluster = most_common_cluster(nodes)
     missing = unqueried(in_same_cluster(with_other_clusters_marked(nodes, cluster)))
     discovered = await asyncio.gather(*(query(url, name) for name, url in missing.items()))
@@ -179,7 +178,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
     await requests.connections.look_up(node.url, min(LOOKUP_SECONDS, requests.timeout_s))
     started_at, started_wall = time.monotonic(), time.time()
     try:
-        node.status = (await _read_preferring(client, node, "/v1/status", timeout_s)).json()
+        node.status = await client.status(node.endpoint, timeout_s=timeout_s)
         node.name = str(node.status["name"])
         version = node.status["version"]  # It is 0.0.0 if the package is not installed, as in a frozen app.
         if [0, 0, 0] < _numbers_of(version) < _numbers_of(PREVIOUS_RELEASE):
@@ -188,8 +187,11 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
         node.latency_s = time.monotonic() - started_at
         node.offset_s = node.status["time"] - (started_wall + node.latency_s / 2)
         if metrics:
-            text = (await read_from(client, node, "/metrics", timeout_s)).body.decode()
-            node.readings = Readings(text, time.monotonic())
+            try:
+                text = (await read_from(client, node, "/metrics", timeout_s)).body.decode()
+                node.readings = Readings(text, time.monotonic())
+            except Unavailable as error:
+                node.metrics_error = str(error)
     except ClientError as error:
         node.error, node.error_causes = str(error), causes_of(error.problem)
         node.access_denied = error.problem.code in ("unauthenticated", "forbidden")
@@ -203,23 +205,14 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
 
 
 async def read_from(client: Client, node: Node, path: str, timeout_s: float | None = None) -> Response:
-    """Returns the response of this very node, or raises ClientError."""
-    response = await _read_preferring(client, node, path, timeout_s)
-    if node.name not in ("", response.headers["raftkv-served-by"]):
-        raise Unavailable(transient("unreachable", f"{node.name} no longer responds at {node.url}"))
-    return response
-
-
-async def _read_preferring(client: Client, node: Node, path: str, timeout_s: float | None) -> Response:
-    """Repeats the request while a load balancer passes it, or its connection, to another node."""
-    for attempt in range(READS_MAX):
-        headers = {"Connection": "close"} if attempt else None
-        response = await requests_of(client).read(
-            path, headers=headers, only=node.endpoint, timeout_s=timeout_s
-        )
+    """Returns the response of this very node, or raises ClientError. Its endpoint may be a load balancer, so
+    if another node responds there, this tries the node's own URL."""
+    own_urls = (peer["client_url"] for peer in node.status.get("peers", ()) if peer["name"] == node.name)
+    for url in (node.endpoint, *own_urls):
+        response = await requests_of(client).read(path, only=url, timeout_s=timeout_s)
         if node.name in ("", response.headers["raftkv-served-by"]):
-            break
-    return response
+            return response
+    raise Unavailable(transient("unreachable", f"{node.url} also leads to other nodes than {node.name}"))
 
 
 def _numbers_of(version: str) -> list[int]:

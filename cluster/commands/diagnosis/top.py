@@ -153,7 +153,8 @@ def _consensus(cluster: ClusterSample) -> Table:
     table = _table(names)
     for node in cluster.nodes:
         if node.error:
-            table.add_row(Text(node.name or node.url, "bold"), Text("unreachable", "bold red"))
+            label = "unreachable" if node.role == "-" else "no metrics"
+            table.add_row(Text(node.name or node.url, "bold"), Text(label, "bold red"))
             continue
         behind = "-" if node.lag is None else str(node.lag)
         table.add_row(

@@ -1,18 +1,18 @@
 """Which nodes a survey reports."""
 
 import json
-from collections import Counter
 from dataclasses import replace
-from itertools import count
+from functools import partial
+from itertools import count, cycle
 from unittest.mock import Mock
 
 import pytest
 
-from cluster.diagnosis.readings import Delta
+from cluster.diagnosis.activity import node_sample
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import DEFAULT_ENDPOINTS, Client
 from tests.unit.cluster.statuses import node
-from tests.unit.fake_node import FakeNode, Reply, Request
+from tests.unit.fake_node import FakeNode, Reply, Request, refused_port
 
 
 @pytest.mark.parametrize(
@@ -38,25 +38,25 @@ async def test_only_default_endpoints_of_no_member_are_left_out(
     assert [node.name for node in await survey(Mock(endpoints=endpoints))] == names
 
 
-@pytest.mark.parametrize("members", [1, 2, 3])
-@pytest.mark.parametrize("balances_connections", [False, True])
-async def test_rates_behind_a_load_balancer_come_from_one_node(members, balances_connections) -> None:
-    turns, scrapes = count(), Counter()
-
-    def respond(request: Request) -> Reply:
-        number = 1 + (request.connection if balances_connections else next(turns)) % members
-        body = json.dumps({**node(number).status, "peers": [], "time": 0, "version": "0.0.0"})
-        headers = {"Raftkv-Served-By": f"n{number}", "Connection": request.headers.get("connection", "")}
+@pytest.mark.parametrize("is_reachable", [False, True])
+async def test_behind_a_load_balancer_a_node_has_its_own_rates_or_none(is_reachable: bool) -> None:
+    def respond(number: int, request: Request) -> Reply:
+        peers = [{"name": "n1", "client_url": own.url if is_reachable else refused_port(), "lag": 0}]
+        body = json.dumps({**node(number).status, "peers": peers, "time": 0, "version": "0.0.0"})
         if request.target == "/metrics":
-            scrapes[number] += 1
-            body = f"raftkv_process_cpu_seconds_total {1000 * number + scrapes[number]}\n"
-            headers["Connection"] = "close"  # as after an idle timeout
-        return Reply(body=body.encode(), headers=headers, is_from_node=False)
+            body = f"raftkv_process_cpu_seconds_total {1000 * number + next(scrapes)}\n"
+        return Reply(body=body.encode(), headers={"Raftkv-Served-By": f"n{number}"}, is_from_node=False)
 
-    async with FakeNode(respond) as balancer, Client(balancer.url) as client:
-        (first,) = nodes = await survey(client, timeout_s=100, metrics=True)
-        for _ in range(4):
-            (each,) = nodes = await survey(client, timeout_s=100, metrics=True, earlier=nodes)
-            assert each.name == first.name
-            assert Delta(each.earlier, each.readings).increase("raftkv_process_cpu_seconds_total") == 1
-            assert each.readings.sum("raftkv_process_cpu_seconds_total") // 1000 == int(each.name[1:])
+    turns, scrapes = cycle((1, 2)), count()
+    async with (
+        FakeNode(partial(respond, 1)) as own,
+        FakeNode(lambda request: respond(next(turns), request)) as balancer,
+        Client(balancer.url, patient=False) as client,
+    ):
+        earlier = await survey(client, timeout_s=100, metrics=True)
+        (each,) = await survey(client, timeout_s=100, metrics=True, earlier=earlier)
+    row = node_sample(each, lag=0)
+    assert (each.name, each.responded, row.error.startswith("no metrics")) == ("n1", True, not is_reachable)
+    if is_reachable:
+        cpu = "raftkv_process_cpu_seconds_total"
+        assert (each.earlier.sum(cpu), each.readings.sum(cpu), row.cpu_cores > 0) == (1001, 1003, True)
