@@ -179,7 +179,7 @@ NEWER: dict[str, tuple[Callable[[Path], None], str, str, str]] = {
     "a snapshot's manifest": (newer_manifest, "format 9", "formats 1 to 8", REMEDY),
     "a node's own snapshot": (newer_local_snapshot, "format 9", "formats 1 to 8", REMEDY),
     "a published store": (newer_store, "format 9", "format 3", REMEDY),
-    "a range of the archived log": (newer_log_range, "format 9", "formats 1 to 3", REMEDY),
+    "a range of the archived log": (newer_log_range, "format 9", "formats 1 to 2", REMEDY),
     "an encrypted object": (newer_encrypted_object, "format 9", "format 1", REMEDY),
     "a log entry": (newer_log_entry, "version 2", "version 1", REMEDY),
     "a command": (newer_command, "'zap'", "this release", "start that release or a later one"),

@@ -363,7 +363,6 @@ def _addition(source: Range, first: int, snapshot: Upload | None) -> Addition:
         revision=head.revision,
         as_of_ms=head.as_of_ms,
         snapshot=snapshot,
-        format=head.format,
     )
 
 

@@ -24,12 +24,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from raftkv.backup.layout.ranges import FORMAT, FORMAT_WITH_CLOCKS, Clock, Entry, TimeBounds, clocks_from
+from raftkv.backup.layout.ranges import Clock, Entry, TimeBounds, clocks_from
 from raftkv.backup.layout.stored_log import Addition, NewestRange
 from raftkv.backup.layout.uploads import Upload
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.worker import LONG_AGO
-from raftkv.levels import WITH_RANGE_FORMAT_3
 
 SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a job of its own
 SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
@@ -126,7 +125,6 @@ class Additions:
             revision=revision,
             as_of_ms=as_of_ms,
             snapshot=snapshot,
-            format=FORMAT if now.level >= WITH_RANGE_FORMAT_3 else FORMAT_WITH_CLOCKS,
         )
 
     def _next_entries(self, now: Position, after: int) -> list[Entry]:
