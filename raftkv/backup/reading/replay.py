@@ -25,8 +25,8 @@ from raftkv.backup.reading.timeline import Timeline
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry, epoch_of
 from raftkv.kv.machine import Machine
+from raftkv.levels import LEVEL_MAX
 from raftkv.model import BOOTSTRAP_INDEX
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.storage.snapshot.codec import Manifest
 from raftkv.storage.snapshot.loader import load_machine
 from raftkv.system.phrases import counted
@@ -308,7 +308,7 @@ def apply_entry(
     """Applies one command at a time until `should_stop()` is true. Returns False if some commands were left
     out. Raises ValueError for an entry of unknown form, or one that meets an unreadable row of the state."""
     log_time_ms, commands = decode_entry(payload[1:]) if payload[:1] == ranges.COMMANDS else (0, ())
-    if commands and machine.level > PROTOCOL:  # Known commands may have another effect there.
+    if commands and machine.level > LEVEL_MAX:  # Known commands may have another effect there.
         raise ValueError(f"it has protocol level {machine.level}: use the release that wrote it")
     machine.advance(index, epoch_of(payload))
     for command in commands:
