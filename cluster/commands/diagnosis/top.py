@@ -137,9 +137,8 @@ def _heading(cluster: ClusterSample) -> Text:
         cluster.summary,
         "bold green" if cluster.state == "healthy" else "bold red",
     )
-    text.append(
-        f"\n{count(cluster.puts)} PUT/s   {count(cluster.gets)} GET/s   {count(cluster.others)} other/s"
-    )
+    rates = f"{count(cluster.puts)} PUT/s   {count(cluster.gets)} GET/s   {count(cluster.others)} other/s"
+    text.append(f"\n{rates}" if any(_reachable(cluster)) else "\nno metrics")
     if cluster.failures >= FAILURES_PER_S:
         text.append(f"   {count(cluster.failures)} failures/s", "bold red")
     text.append("   " + time.strftime("%H:%M:%S", time.localtime(cluster.time)), "dim")

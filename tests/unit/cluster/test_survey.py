@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from cluster.commands.diagnosis.usage import _client_loads
 from cluster.diagnosis.activity import node_sample
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import DEFAULT_ENDPOINTS, Client
@@ -55,6 +56,8 @@ async def test_behind_a_load_balancer_a_node_has_its_own_rates_or_none(is_reacha
     ):
         earlier = await survey(client, timeout_s=100, metrics=True)
         (each,) = await survey(client, timeout_s=100, metrics=True, earlier=earlier)
+        if not is_reachable:
+            assert await _client_loads(client, interval_s=0) == []
     row = node_sample(each, lag=0)
     assert (each.name, each.responded, row.error.startswith("no metrics")) == ("n1", True, not is_reachable)
     if is_reachable:
