@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from dataclasses import fields
 from itertools import cycle
 
 import pytest
 import requests
 from playwright.sync_api import expect
 
+from cluster.diagnosis.clients import ClientLoad
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.console.conftest import OpenPage
@@ -115,3 +118,25 @@ def test_the_charts_compare_only_scrapes_of_the_same_node(url: str, open_page: O
         }"""
     )
     assert rates == [0, 0]
+
+
+def test_the_usage_view_compares_only_readings_of_the_same_node(url: str, open_page: OpenPage) -> None:
+    page, readings = open_page(url, ignore_https_errors=True), []
+
+    def read(route) -> None:
+        number = 1 + len(readings) % 2
+        client = dict.fromkeys((each.name for each in fields(ClientLoad)), 0) | {
+            "client": "idle",
+            "name": None,
+            "connections": 1,
+        }
+        client |= {"requests": 1_000_000 * number, "busy_seconds": 0}
+        readings.append(number)
+        document = {"node": f"idle{number}", "clients": [client]}
+        if len(readings) <= 2:
+            route.fulfill(json=document, headers={"Raftkv-Served-By": f"idle{number}"})
+
+    page.route("**/v1/usage/clients*", read)
+    page.get_by_role("link", name="Usage").click()
+    expect(page.get_by_text("Only the clients of idle2")).to_be_visible()
+    assert not re.search(r"[2-9]|\d\d", page.get_by_role("row", name="idle").inner_text())

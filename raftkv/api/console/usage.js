@@ -17,7 +17,7 @@ const HELD = ['connections', 'streams', 'watches', 'waiters', 'leases'];
 
 class UsageView extends Part {
   begin(signal) {
-    this.earlier = null; // the previous reading of the clients, for rates
+    this.earlier = new Map(); // the previous reading of each node, because a load balancer may switch between them
     this.path = readable()[0] ?? '';
     this.field = textField({ value: this.path, placeholder: 'every key' });
     this.total = make('p', { class: 'quiet', role: 'status' });
@@ -79,8 +79,8 @@ class UsageView extends Part {
   async loadClients(signal) {
     const { node, clients } = await read('/v1/usage/clients', {}, signal);
     const now = { at: performance.now() / 1000, clients: new Map(clients.map((each) => [each.client, each])) };
-    const loads = clients.map((each) => withRates(each, this.earlier, now.at)).filter(weight);
-    this.earlier = now;
+    const loads = clients.map((each) => withRates(each, this.earlier.get(node), now.at)).filter(weight);
+    this.earlier.set(node, now);
     loads.sort((one, other) => weight(other) - weight(one));
     fill(this.clients, loads.slice(0, CLIENTS_SHOWN).map(clientRow));
     const which =
