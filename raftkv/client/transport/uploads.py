@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
 import math
 import os
 import secrets
@@ -34,9 +35,7 @@ from raftkv.system.threads import in_thread
 
 STREAMED_BYTES_MIN: Final = (1 << 20) + 1  # A shorter value is sent as an ordinary request.
 READ_BYTES: Final = 1 << 20
-# A slow pipe is read in small steps, and sent at least this often, or the node would consider it stalled.
-PIPE_READ_BYTES: Final = 16 << 10
-PIPE_HELD_S: Final = 1.0
+PIPE_HELD_S: Final = 1.0  # A slow pipe is sent this often, or the node would consider it stalled.
 SEND_BYTES: Final = 256 << 10  # Progress is measured in these steps.
 # The files that a call has read. A cancelled call's read may still hold the lock.
 _LOCKS: Final[WeakKeyDictionary[IO[bytes], threading.Lock]] = WeakKeyDictionary()
@@ -80,7 +79,7 @@ class Source:
             if offset == 0:
                 block = self.head
             elif self.size is None:  # a pipe
-                block = self._read(READ_BYTES, PIPE_READ_BYTES, until=monotonic() + PIPE_HELD_S)
+                block = self._read(READ_BYTES, until=monotonic() + PIPE_HELD_S)
             else:
                 self._file.seek(offset)
                 block = self._read(min(READ_BYTES, self.size - offset))
@@ -89,10 +88,12 @@ class Source:
         digest.update(block)
         return block
 
-    def _read(self, size: int, step: int = STREAMED_BYTES_MIN, until: float = math.inf) -> bytes:
+    def _read(self, size: int, until: float = math.inf) -> bytes:
         """Reads until `size`, the end or the time `until`, because a raw file may return less."""
         pieces = []
-        while size > 0 and (piece := self._file.read(min(size, step))) != b"":
+        # A wrapper's `read1` may bypass its own `read`.
+        read = self._file.read1 if type(self._file) is io.BufferedReader else self._file.read
+        while size > 0 and (piece := read(size)) != b"":
             if not isinstance(piece, bytes | bytearray):
                 raise TypeError("a file must be blocking, and opened in binary mode")
             pieces.append(piece)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import pytest
 import urllib3
 
+from cluster.commands.progress import _ProgressFile
 from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, writes
 from raftkv.client.responses import Response
 from raftkv.client.transport import uploads
@@ -207,15 +208,23 @@ def test_what_is_left_of_a_pipe_is_not_stored_as_the_value(content: bytes) -> No
         uploads.Source(pipe)
 
 
-@pytest.mark.parametrize(("read_s", "block_bytes"), [(0.0, 1 << 20), (2.0, uploads.PIPE_READ_BYTES)])
-async def test_a_slow_pipe_is_sent_before_it_fills_a_block(
-    monkeypatch, read_s: float, block_bytes: int
-) -> None:
-    monkeypatch.setattr(uploads, "READ_BYTES", 1 << 20)
-    monkeypatch.setattr(uploads, "monotonic", count(0.0, read_s).__next__)
-    content = bytes(uploads.STREAMED_BYTES_MIN + (2 << 20))
-    blocks = [block async for block in uploads.Source(Pipe(content)).blocks(hashlib.sha256())]
-    assert (b"".join(blocks), set(map(len, blocks[1:]))) == (content, {block_bytes})
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("has_progress", [False, True])
+async def test_a_slow_pipe_is_sent_before_it_fills_a_block(monkeypatch, is_slow, has_progress) -> None:
+    class Lines(io.RawIOBase):
+        def readable(self) -> bool:
+            return True
+
+        def readinto(self, buffer) -> int:
+            return content.readinto(memoryview(buffer)[:5])
+
+    monkeypatch.setattr(uploads, "STREAMED_BYTES_MIN", 10)
+    monkeypatch.setattr(uploads, "READ_BYTES", 20)
+    monkeypatch.setattr(uploads, "monotonic", count(0.0, 2.0 * is_slow).__next__)
+    content, pipe = io.BytesIO(b"line\n" * 10), io.BufferedReader(Lines())
+    source = uploads.Source(_ProgressFile(pipe, lambda done: None) if has_progress else pipe)
+    blocks = [block async for block in source.blocks(hashlib.sha256())]
+    assert blocks == [b"line\n" * lines for lines in ([2, *[1] * 8] if is_slow else [2, 4, 4])]
 
 
 def test_a_response_body_that_was_read_is_not_stored_as_an_empty_value() -> None:
