@@ -341,8 +341,8 @@ async def read_groups_of_lines(
         except TimeoutError:
             if is_idle():
                 continue
-            # If this process was blocked, the timer may fire although heartbeats have arrived.
-            if silence_s != heartbeat_silence_s or not (chunk := response.content.read_nowait()):
+            # If this process was blocked, the timer may fire although data has arrived.
+            if not (chunk := response.content.read_nowait()):
                 raise
         if not chunk:
             if rest:

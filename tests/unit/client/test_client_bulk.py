@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from types import TracebackType
 from typing import Self
+from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import pytest
@@ -329,6 +330,14 @@ async def test_a_line_does_not_time_out_while_the_source_blocks(monkeypatch) -> 
     async with BatchNode(store, Stream(cut_after=1), Stream()) as node, Client(node.url) as client:
         await client.batch(source(), results.append)
     assert ([result.error for result in results], store.applied) == ([None] * 6, list("012345"))
+
+
+async def test_responses_that_arrived_while_the_loop_was_blocked_are_not_silence() -> None:
+    content = Mock(readany=AsyncMock(side_effect=TimeoutError), read_nowait=Mock(side_effect=[b"a\n", b""]))
+    lines = read_lines(Mock(content=content), 10)
+    assert await anext(lines) == b"a"
+    with pytest.raises(TimeoutError):
+        await anext(lines)
 
 
 async def test_exception_in_on_result_aborts_the_batch() -> None:
