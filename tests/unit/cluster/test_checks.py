@@ -167,6 +167,15 @@ def test_even_and_single_member_clusters_are_reported() -> None:
     assert members_check([node(1, peers=peers(True))]).state == "warn"
 
 
+@pytest.mark.parametrize("alarm", ["no_room", "certificate_expiring"])
+def test_a_node_without_metrics_still_reports_its_alarms(alarm: str) -> None:
+    hidden = node(1, leads=True, alarms=[{"name": alarm, "detail": "act now"}])
+    hidden.metrics_error = "behind a load balancer"
+    checks = list(node_checks([hidden], LIMITS))
+    assert Check("n1: metrics", "warn", "behind a load balancer") in checks
+    assert Check("n1: alarm", "fail", "act now") in checks
+
+
 def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
     nodes = [
         node(1, leads=True, version="1", peers=peers(True, False, True)),
