@@ -17,11 +17,7 @@ import click
 
 from cluster.commands.access.quota import limits_in
 from cluster.commands.backups.store_options import backup_key_option, backup_keys
-from cluster.commands.connection import (
-    client_without_retries,
-    endpoints_option,
-    security_options,
-)
+from cluster.commands.connection import client_without_retries, endpoints_option, security_options
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json
 from cluster.commands.wording import quota_amount

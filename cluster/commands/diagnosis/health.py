@@ -8,11 +8,7 @@ from collections.abc import Sequence
 
 import click
 
-from cluster.commands.connection import (
-    client_without_retries,
-    connection_options,
-    timeout_was_given,
-)
+from cluster.commands.connection import client_without_retries, connection_options, timeout_was_given
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE, exit_with
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json, print_table
