@@ -149,6 +149,10 @@ class Body:
         self.total_bytes = 0
         self.closed = False
 
+    def read_nowait(self) -> bytes:
+        """The virtual loop is never blocked, so nothing has arrived unread."""
+        return b""
+
     async def readany(self) -> bytes:
         while self.pieces and not self.closed:
             piece = self.pieces.pop(0)
