@@ -11,7 +11,7 @@ import pytest
 from cluster.commands.diagnosis.usage import _client_loads
 from cluster.diagnosis.activity import node_sample
 from cluster.diagnosis.survey import Node, survey
-from raftkv.client import DEFAULT_ENDPOINTS, Client
+from raftkv.client import DEFAULT_ENDPOINTS, Client, Unavailable
 from tests.unit.cluster.statuses import node
 from tests.unit.fake_node import FakeNode, Reply, Request, refused_port
 
@@ -57,7 +57,9 @@ async def test_behind_a_load_balancer_a_node_has_its_own_rates_or_none(is_reacha
         earlier = await survey(client, timeout_s=100, metrics=True)
         (each,) = await survey(client, timeout_s=100, metrics=True, earlier=earlier)
         if not is_reachable:
-            assert await _client_loads(client, interval_s=0) == []
+            assert await _client_loads(client, interval_s=0, is_required=False) == []
+            with pytest.raises(Unavailable):
+                await _client_loads(client, interval_s=0, is_required=True)
     row = node_sample(each, lag=0)
     assert (each.name, each.responded, row.error.startswith("no metrics")) == ("n1", True, not is_reachable)
     if is_reachable:
